@@ -432,7 +432,10 @@ def purge(
     as_json: bool,
     **_: Any,
 ) -> None:
-    """Remove all waiting messages with a given task name."""
+    """Remove all waiting messages with a given task name.
+
+    Exits with 1 if one of them is delivered before it can be removed.
+    """
     found: dict[str, list[int]] = {}
     for queue in _queues(client, queues):
         for state in dict.fromkeys(states):
@@ -443,13 +446,17 @@ def purge(
     if asks and not click.confirm(f"Remove {total} messages for task {task}?", err=True):
         raise click.ClickException("nothing was changed")
     removed = {} if dry_run else {q: client.remove_messages(q, ids) for q, ids in found.items()}
+    missed = 0 if dry_run else total - sum(removed.values())
     if as_json:
         counts = {name: len(ids) for name, ids in found.items()}
-        _print_json({"task": task, "found": counts, "removed": removed, "dry_run": dry_run})
+        shown = {"task": task, "found": counts, "removed": removed, "dry_run": dry_run}
+        _print_json(shown | ({"incomplete": True} if missed else {}))
     elif dry_run:
         click.echo(f"{total} messages for task {task} would be removed")
     else:
         click.echo(f"{sum(removed.values())} messages for task {task} removed")
+    if missed:
+        raise click.ClickException(f"{missed} more were delivered or removed in the meantime")
 
 
 _command(name="import-schedules")(import_schedules)

@@ -49,6 +49,14 @@ class DoneView(msgspec.Struct, frozen=True):
     done: int = 1
 
 
+class CheckedView(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Confirmation of a change that something else can keep from taking effect."""
+
+    done: int
+    incomplete: bool = False
+    reason: str = ""  #: why it is incomplete
+
+
 class Report(NamedTuple):
     """The outcome of an action, as the CLI prints it."""
 

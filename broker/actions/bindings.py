@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Final
 import msgspec
 from msgspec import Meta
 
-from broker.actions.action import Action, Arguments, DoneView, Report
+from broker.actions.action import Action, Arguments, CheckedView, Report
+from broker.errors import RaftMQError
 from broker.wire.access import Role
+from broker.wire.status import BindingStatus
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -32,13 +34,33 @@ class Binding(Action):
     routing_key: RoutingKey = ""
     arguments: Arguments = msgspec.field(default_factory=dict)
 
-    def act(self, client: Client) -> DoneView:
+    def act(self, client: Client) -> CheckedView:
         kind, verb = self.command.split()
         change = getattr(client, f"{verb}_{kind}")
         change(self.name, self._source, self.routing_key, arguments=self.arguments or None)
-        return DoneView()
+        if verb == "unbind" and self._has_binding(client, kind):
+            reason = (
+                f"{kind} '{self.name}' is still bound to exchange '{self._source}' with this "
+                "routing key and other arguments: see `raftmq exchange bindings`"
+            )
+            return CheckedView(1, True, reason)
+        return CheckedView(1)
 
-    def report(self, client: Client, answer: DoneView) -> Report:
+    def _has_binding(self, client: Client, kind: str) -> bool:
+        """Return whether a binding remains that differs from this one only in its arguments.
+
+        A caller that names arguments has chosen among such bindings.
+        """
+        wanted = client.address.vhost, self._source, self.routing_key, self.name
+        return not self.arguments and any(
+            each.arguments and (each.vhost, each.exchange, each.routing_key, target) == wanted
+            for each in msgspec.convert(client.inspect("bindings"), list[BindingStatus])
+            for target in [each.queue if kind == "queue" else each.destination]
+        )
+
+    def report(self, client: Client, answer: CheckedView) -> Report:
+        if answer.incomplete:
+            raise RaftMQError(answer.reason)
         kind, verb = self.command.split()
         text = f"is bound to exchange '{self._source}'"
         if verb == "unbind":

@@ -150,7 +150,8 @@ class DeleteKey(Action):
         return DoneView(int(client.cache(self.cache).delete(self.key)))
 
     def report(self, client: Client, answer: DoneView) -> Report:
-        return Report(f"deleted {self._text()}", {"done": answer.done})
+        text = f"deleted {self._text()}" if answer.done else f"{self._text()} was already deleted"
+        return Report(text, {"done": answer.done})
 
     def _text(self) -> str:
         return f"key '{printable(self.key)}' in cache '{printable(self.cache)}'"

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 
 from broker.tables import Cell, Columns, fields
 from broker.wire.queues import MessageView, Moment, state_label
-from broker.wire.status import age_text, printable, timestamp_text
+from broker.wire.status import age_text, count_text, excerpt, printable, timestamp_text
 
 MESSAGES: Final[Columns] = {
     "ID": lambda message: message.id,
@@ -107,3 +108,9 @@ def _json(value: object) -> str:
 
 def _time(ms: int | None) -> str | None:
     return None if ms is None else timestamp_text(ms)
+
+
+def not_found_text(ids: Sequence[str]) -> str:
+    """Name the task IDs or message numbers for which a command found no message."""
+    others = f" and {count_text(len(ids) - 1, 'other ID')}" if ids[1:] else ""
+    return f"no message was found for {excerpt(ids[0])}{others}"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Final
 import msgspec
 from msgspec import Meta
 
-from broker.actions.action import Action, Arguments, DoneView, Plan, ReadAction, Report
+from broker.actions.action import Action, Arguments, CheckedView, DoneView, Plan, ReadAction, Report
 from broker.actions.fields import ONLY_HTTP
 from broker.actions.queues_as_text import queue_text
 from broker.actions.shell_words import command_line
@@ -199,24 +199,26 @@ class ResumeQueue(Action):
             f"resume queue '{self.name}'", {"paused": queue_status(client, self.name).is_paused}
         )
 
-    def act(self, client: Client) -> DoneView:
+    def act(self, client: Client) -> CheckedView:
         client.resume_queue(self.name)
-        return DoneView()
-
-    def report(self, client: Client, answer: DoneView) -> Report:
-        seen = queue_status(client, self.name)
+        seen, reason = queue_status(client, self.name), ""
         if seen.paused_by_restore:
-            raise RaftMQError(
+            reason = (
                 f"queue '{self.name}' is still paused, because all delivery is paused after a "
                 "restore: run `raftmq cluster resume`"
             )
-        if seen.is_paused:
-            raise RaftMQError(
+        elif seen.is_paused:
+            reason = (
                 f"policy '{seen.policy}' still pauses queue '{self.name}': change it with `raftmq "
                 "policy set`, or delete it"
             )
-        text = f"resumed queue '{self.name}', {count_text(seen.ready, 'message')} ready"
-        return Report(text, {"paused": False})
+        return CheckedView(1, bool(reason), reason)
+
+    def report(self, client: Client, answer: CheckedView) -> Report:
+        if answer.incomplete:
+            raise RaftMQError(answer.reason)
+        ready = count_text(queue_status(client, self.name).ready, "message")
+        return Report(f"resumed queue '{self.name}', {ready} ready", {"paused": False})
 
 
 ACTIONS: Final = (ShowQueue, CreateQueue, DeleteQueue, PauseQueue, ResumeQueue)

@@ -17,7 +17,14 @@ import click
 import msgspec
 from msgspec import Meta
 
-from broker.actions.action import Action, ActionDefinition, Arguments, ReadAction, Settings
+from broker.actions.action import (
+    Action,
+    ActionDefinition,
+    Arguments,
+    ReadAction,
+    Report,
+    Settings,
+)
 from broker.actions.catalog import actions_of
 from broker.actions.fields import check_lengths, split_annotation
 from broker.actions.progress import progress_listener
@@ -138,9 +145,10 @@ def run_action(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: b
             plan = action.plan(client)
         if plan is not None and plan.is_noop:
             text = "\n".join((plan.text, *plan.notes))
-            print_result({**plan.shown, "dry_run": dry_run}, as_json, text)
-            if plan.is_incomplete and not dry_run:
-                raise SystemExit(1)
+            noop = Report(
+                text, {**plan.shown, "dry_run": dry_run}, plan.is_incomplete and not dry_run
+            )
+            print_report(noop, as_json)
             return
         if plan is not None and dry_run:
             text = "\n".join(
@@ -158,7 +166,13 @@ def run_action(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: b
         known = None if plan is None else plan.report
         report = known or action.report(client, answer)
     shown = report.shown if plan is None else {**plan.shown, **report.shown, "dry_run": False}
-    print_result(shown, as_json, report.text)
+    print_report(report._replace(shown=shown), as_json)
+
+
+def print_report(report: Report, as_json: bool) -> None:
+    """Print the outcome of a change. If work remains, say so in JSON too, and exit with 1."""
+    mark = {"incomplete": True} if report.is_incomplete else {}
+    print_result({**report.shown, **mark}, as_json, report.text)
     if report.is_incomplete:
         raise SystemExit(1)
 
@@ -217,6 +231,11 @@ def _parameter(
         return click.argument(called, type=number, shell_complete=names, metavar=metavar)
     if field.required:
         return click.option(flag, required=True, metavar=metavar, help=meta.description)
+    if kind is bool and field.default:
+        both = f"{flag}/--no-{flag.removeprefix('--')}"
+        return click.option(
+            both, field.name, default=True, show_default=True, help=meta.description
+        )
     if kind is bool:
         return click.option(flag, field.name, is_flag=True, help=meta.description)
     if get_origin(kind) is Literal:

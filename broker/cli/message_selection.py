@@ -6,23 +6,27 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 import click
-import msgspec
 from click.core import ParameterSource
+from msgspec.structs import replace
 
+from broker.actions.action import Report
+from broker.actions.messages_as_text import not_found_text
 from broker.actions.tasks.pauses import set_aside_hint
-from broker.actions.tasks.retry_as_text import effect_lines
+from broker.actions.tasks.retry_as_text import ERRBACKS_HINT, effect_lines
+from broker.cli.action_commands import print_report
 from broker.cli.confirmation import confirm
 from broker.cli.connection import connected, options, per_second, seconds
 from broker.cli.progress import ProgressLine
 from broker.cli.terminal import echo
 from broker.wire.queues import LIMIT_MAX, STATES
+from broker.wire.retry_effects import SKIP_ERRBACKS
 from broker.wire.status import count_text, printable
 
 if TYPE_CHECKING:
     from broker.client import Client
     from broker.client.queues.selection import Action, ActionResult, Selection, Target
+    from broker.client.tasks.redrive_effects import ObservedAction
     from broker.wire.queues import MessageView
-    from broker.wire.retry_effects import RetryEffects
 
 COUNT_MAX = 10_000
 """Maximum number of messages to count for a confirmation prompt, which then shows "at least"."""
@@ -54,6 +58,10 @@ filter_options = options(
         metavar="ID",
         help="Only the message with this number or task ID. Can be repeated.",
     ),
+)
+
+errbacks_option = click.option(
+    "--skip-errbacks/--no-skip-errbacks", default=True, show_default=True, help=SKIP_ERRBACKS
 )
 
 
@@ -107,6 +115,7 @@ def change_messages(
     older_than: str | None = None,
     ids: tuple[str, ...] = (),
     rate: str | None = None,
+    skip_errbacks: bool = True,
     url: str,
     dry_run: bool,
     yes: bool,
@@ -121,40 +130,40 @@ def change_messages(
     from broker.client.queues import selection as sel
     from broker.client.tasks.redrive_effects import ObservedAction
 
+    ids = tuple(dict.fromkeys(str(int(id)) if id.isdecimal() else id for id in ids))
     chosen = selection(queue, states[0] if states else state, task, older_than, ids)
-    for other in () if ids else states[1:]:
-        chosen += selection(queue, other, task, older_than, ())
+    for other in states[1:]:  # a message number matches in any state
+        chosen += [each for each in selection(queue, other, task, older_than, ids) if not each.ids]
     pace, target = per_second(rate), _target(verb, to, exchange, routing_key)
     with connected(url) as client:
 
-        def finish(outcome: ActionResult, effects: RetryEffects | None = None) -> None:
-            _print_outcome(outcome, effects, verb, dry_run=dry_run, as_json=as_json)
+        def observed(*, dry_run: bool) -> ObservedAction:
+            change = sel.action_of(client, queue, verb, target, dry_run=dry_run)
+            return ObservedAction(client, verb, change, skip_errbacks=skip_errbacks)
+
+        def finish(outcome: ActionResult, action: ObservedAction, found: set[str]) -> None:
             if not outcome.matched:
                 suggest_task_names(client, chosen)
+            missing = [id for id in ids if id not in found]
+            print_report(_report(outcome, action, verb, missing, dry_run=dry_run), as_json)
 
-        preview = ObservedAction(
-            client, verb, sel.action_of(client, queue, verb, target, dry_run=True)
-        )
-        if dry_run:
-            finish(_apply_to_all(client, chosen, preview, None), preview.effects())
-            return
-        if not yes:
-            counted = sel.ActionResult()
-            with ProgressLine() as say:
-                say("counting messages")
-                for each in chosen:
-                    counted.add(sel.apply_action(client, each, preview, limit=COUNT_MAX))
+        if dry_run or not yes:
+            preview = observed(dry_run=True)
+            limit = None if dry_run else COUNT_MAX
+            counted, found = _apply_to_all(client, chosen, preview, ids, limit=limit)
             count = counted.matched - sum(counted.skipped.values())
-            if not count:
-                finish(counted)
+            is_cut = counted.matched >= COUNT_MAX
+            if dry_run or not (count or is_cut):
+                finish(counted, preview, found)
                 return
-            least = "at least " if count >= COUNT_MAX else ""
+            least = "at least " if is_cut else ""
             what = f"{least}{count_text(count, 'message')} in queue '{queue}'"
-            for line in effect_lines(effects) if (effects := preview.effects()) else ():
+            for line in _details(counted, preview):
                 echo(line, err=True)
             confirm(f"{verb.capitalize()} {what}?", yes=False)
-        action = ObservedAction(client, verb, sel.action_of(client, queue, verb, target))
-        finish(_apply_to_all(client, chosen, action, pace), action.effects())
+        action = observed(dry_run=False)
+        outcome, found = _apply_to_all(client, chosen, action, ids, rate=pace)
+        finish(outcome, action, found)
 
 
 def suggest_task_names(client: Client, chosen: list[Selection]) -> None:
@@ -189,11 +198,18 @@ def _target(
 
 
 def _apply_to_all(
-    client: Client, chosen: list[Selection], action: Action, rate: float | None
-) -> ActionResult:
+    client: Client,
+    chosen: list[Selection],
+    action: Action,
+    ids: tuple[str, ...],
+    *,
+    rate: float | None = None,
+    limit: int | None = None,
+) -> tuple[ActionResult, set[str]]:
+    """Apply an action to each selection. Return the total, and those of `ids` that matched."""
     from broker.client.queues import selection as sel
 
-    total, done = sel.ActionResult(), 0
+    total, done, found, named = sel.ActionResult(), 0, set[str](), set(ids)
 
     with ProgressLine() as say:
 
@@ -201,16 +217,14 @@ def _apply_to_all(
             nonlocal done
             result = action(messages)
             done += result.matched
+            found.update(named & {id for each in messages for id in (str(each.id), each.task_id)})
             say(f"{count_text(done, 'message')} so far")
             return result
 
         for each in chosen:
-            total.add(
-                sel.apply_action(
-                    client, each, counted, rate=rate, most=sel.count_in_state(client, each)
-                )
-            )
-    return total
+            most = sel.count_in_state(client, each)
+            total.add(sel.apply_action(client, each, counted, rate=rate, limit=limit, most=most))
+    return total, found
 
 
 _PAST_TENSE: Final = {
@@ -221,26 +235,44 @@ _PAST_TENSE: Final = {
 }
 
 
-def _print_outcome(
-    outcome: ActionResult, effects: RetryEffects | None, verb: str, *, dry_run: bool, as_json: bool
-) -> None:
-    if as_json:
-        plain: dict[str, Any] = {
-            "matched": outcome.matched,
-            "done": outcome.done,
-            "skipped": outcome.skipped,
-            "dry_run": dry_run,
-        }
-        click.echo(msgspec.json.encode(plain | ({"effects": effects} if effects else {})))
-        return
+def _report(
+    outcome: ActionResult, action: ObservedAction, verb: str, missing: list[str], *, dry_run: bool
+) -> Report:
+    """Describe a change. `missing` has the given IDs that matched no message."""
     if dry_run:
         count = outcome.matched - sum(outcome.skipped.values())
-        echo(f"would {verb} {count_text(count, 'message')}; nothing was changed")
+        summary = f"would {verb} {count_text(count, 'message')}; nothing was changed"
     elif not outcome.matched:
-        echo(f"nothing to {verb}: no messages match")
+        summary = f"nothing to {verb}: no messages match"
     else:
-        echo(f"{_PAST_TENSE[verb]} {count_text(outcome.done, 'message')}")
-    for why, count in outcome.skipped.items():
-        echo(f"skipped {count_text(count, 'message')}, because {why}")
-    for line in effect_lines(effects) if effects else ():
-        echo(line)
+        summary = f"{_PAST_TENSE[verb]} {count_text(outcome.done, 'message')}"
+    lines = [summary, *_details(outcome, action)]
+    if missing and outcome.matched:
+        lines.append(not_found_text(missing))
+    shown = {
+        "matched": outcome.matched,
+        "done": outcome.done,
+        "skipped": outcome.skipped,
+        "dry_run": dry_run,
+    }
+    optional = {
+        "effects": action.effects(),
+        "skipped_effects": action.skipped_effects(),
+        "not_found": missing,
+    }
+    shown |= {name: value for name, value in optional.items() if value}
+    is_incomplete = outcome.is_incomplete or bool(missing)
+    return Report("\n".join(lines), shown, is_incomplete and not dry_run)
+
+
+def _details(outcome: ActionResult, action: ObservedAction) -> list[str]:
+    """Describe the skipped messages, and the effects of sending the others."""
+    lines = [
+        f"skipped {count_text(count, 'message')}, because {why}"
+        for why, count in outcome.skipped.items()
+    ]
+    if skipped := action.skipped_effects():
+        lines += [*effect_lines(replace(skipped, next_steps={}, warnings=[])), ERRBACKS_HINT]
+    if effects := action.effects():
+        lines += effect_lines(effects)
+    return lines

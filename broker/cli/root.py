@@ -166,7 +166,7 @@ def cli(**_: object) -> None:
 
     \b
     Exit codes: 0 success
-                1 the request was rejected, or a check found a problem
+                1 the request was rejected, work was left undone, or a check found a problem
                 2 invalid usage, or no node responded
     """
 

@@ -7,7 +7,7 @@
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { request, pollNow, hasRole, pathOf, useLive } from "./live.js";
 import { Dialog, Entry, exact, plural, withCommands } from "./parts.js";
-import { RetryEffects, sumEffects, withEffects } from "./retry_effects.js";
+import { IncludeErrbacks, RetryEffects, sumEffects, withEffects } from "./retry_effects.js";
 
 const COUNTED_MAX = 10000; // the dry run stops counting at this many messages
 const RATE_LIMIT_FROM = 100; // the dialog offers a rate limit for this many messages or more
@@ -119,6 +119,7 @@ export function MessageActionDialog({ queue, state, filter, ids, change, note, c
   const [fault, setFault] = useState(null);
   const [to, setTo] = useState("");
   const [rate, setRate] = useState("");
+  const [isIncluded, setIncluded] = useState(false);
   const wish = { state };
   for (const name of ["task", "task_id"]) if (filter[name]) wish[name] = filter[name];
   if (filter.older_than) wish.older_than = Number(filter.older_than);
@@ -131,15 +132,16 @@ export function MessageActionDialog({ queue, state, filter, ids, change, note, c
   useEffect(() => {
     let closed = false;
     const countMatches = async () => {
-      let matched = 0;
+      let [matched, held] = [0, 0];
       let after, effects;
       do {
         const seen = await request(path, { method: "POST", body: { ...wish, ...target, after, dry_run: true } });
         matched += seen.matched;
-        effects = sumEffects([effects, seen.effects]);
+        held += seen.skipped_errbacks ?? 0;
+        effects = sumEffects([effects, seen.effects, seen.skipped_effects]);
         after = seen.next ?? undefined;
       } while (after && matched < COUNTED_MAX && !closed);
-      if (!closed) setCounted({ matched, effects, more: Boolean(after) });
+      if (!closed) setCounted({ matched, held, effects, more: Boolean(after) });
     };
     countMatches().catch((why) => closed || setFault(why));
     return () => (closed = true);
@@ -153,7 +155,8 @@ export function MessageActionDialog({ queue, state, filter, ids, change, note, c
   if (!counted)
     return html`<${Dialog} title=${title} close=${() => close(false)}><p class="faint">Counting…</p><//>`;
 
-  const { matched, more } = counted;
+  const { matched, held, more } = counted;
+  const count = matched - (isIncluded ? 0 : held);
   const which = `${more ? "more than " : ""}${exact(matched)} ${STATES[state]}message${matched === 1 ? "" : "s"}`;
   const work = async ({ stopped, progress }) => {
     const skipped = {};
@@ -161,6 +164,7 @@ export function MessageActionDialog({ queue, state, filter, ids, change, note, c
     let after, effects;
     do {
       const body = { ...wish, ...target, after };
+      if (isIncluded) body.skip_errbacks = false;
       if (rate) body.rate = Number(rate);
       const seen = await request(path, { method: "POST", body });
       done += seen.done;
@@ -173,11 +177,11 @@ export function MessageActionDialog({ queue, state, filter, ids, change, note, c
   };
   return html`<${Confirm}
     title=${`${phrase(button, which)}?`}
-    button=${phrase(button, matched === 1 ? "it" : more ? "all" : exact(matched))}
+    button=${phrase(button, matched === 1 ? "it" : more ? "all" : exact(count))}
     danger=${verb === "delete"}
     name=${verb === "delete" && isAll ? queue.name : ""}
-    ready=${verb !== "move" || Boolean(to)}
-    total=${more ? undefined : matched}
+    ready=${(count > 0 || more) && (verb !== "move" || Boolean(to))}
+    total=${more ? undefined : count}
     work=${work}
     close=${close}
   >
@@ -189,7 +193,8 @@ export function MessageActionDialog({ queue, state, filter, ids, change, note, c
     </p>
     ${note && html`<p class="warning note">${note}</p>`}
     <${RetryEffects} of=${counted.effects} />
-    ${more && verb !== "delete" && (state === "parked" || verb === "redrive") && html`<p>Only the first ${exact(matched)} were checked for errbacks.</p>`}
+    ${more && verb !== "delete" && (state === "parked" || verb === "redrive") && html`<p>This preview covers the first ${exact(matched)}.</p>`}
+    ${held > 0 && html`<${IncludeErrbacks} what=${plural(held, "task")} effects=${counted.effects} value=${isIncluded} change=${setIncluded} />`}
     ${verb === "move" && html`<${Target} vhost=${queue.vhost} value=${to} change=${setTo} />`}
     ${verb !== "delete" && matched >= RATE_LIMIT_FROM && html`<${Entry}
       label="Rate limit (messages per second), to avoid overloading workers" type="number" min="1" placeholder="no limit"

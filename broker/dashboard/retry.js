@@ -5,7 +5,7 @@ import { LONG_MS, request, pathOf } from "./live.js";
 import { Dialog, ErrorText, Name, Time, exact, plural } from "./parts.js";
 import { Confirm } from "./confirm.js";
 import { StateBadge } from "./icons.js";
-import { RetryEffects, sumCounts, sumEffects, usePreview, withEffects } from "./retry_effects.js";
+import { IncludeErrbacks, RetryEffects, sumCounts, sumEffects, usePreview, withEffects } from "./retry_effects.js";
 import { HistoryGap, taskLink, useHistoryGap } from "./scope.js";
 
 const LISTED = 5; // maximum number of causes listed in the dialog
@@ -81,12 +81,12 @@ async function dryRun(filters, signal) {
   const first = causes.reduce((ms, each) => Math.min(ms, each.first_ms), Infinity);
   const last = causes.reduce((ms, each) => Math.max(ms, each.last_ms), 0);
   const body = { ...given(filters), since: String(first), until: String(last + 1) };
-  return { ...(await retry({ ...body, skip_errbacks: true, dry_run: true }, signal)), causes, first, last, body };
+  return { ...(await retry({ ...body, dry_run: true }, signal)), causes, first, last, body };
 }
 
 /**
  * Confirms a bulk retry. Tasks whose errbacks ran are left out unless the user includes them.
- * seen: a dry run with `skip_errbacks`, and the `body` that repeats it. children: what has failed.
+ * seen: a dry run, and the `body` that repeats it. children: what has failed.
  */
 function BulkRetry({ preview: { seen, fault }, noun, nothing, gap, isWorkflow, close, children }) {
   const [isIncluded, setIncluded] = useState(false);
@@ -115,11 +115,10 @@ function BulkRetry({ preview: { seen, fault }, noun, nothing, gap, isWorkflow, c
     ${children}${leftOut}
     ${lostNote(lost)}
     ${notes}
-    ${held > 0 && html`<label class="check">
-      <input type="checkbox" checked=${isIncluded} onChange=${(event) => setIncluded(event.target.checked)} />
-      <b>Include ${plural(held, noun)} whose errbacks ${effects.unknown ? "may have run" : "ran"}</b>
-    </label>
-    <p>Select this${isWorkflow && !isBlocked && " to complete the workflow"} if the errbacks only reported the failure, but not if they undid work, as a refund does.</p>`}
+    ${held > 0 && html`<${IncludeErrbacks}
+      what=${plural(held, noun)} effects=${effects} value=${isIncluded} change=${setIncluded}
+      purpose=${isWorkflow && !isBlocked && " to complete the workflow"}
+    />`}
     <p>${isWorkflow && "Finished steps do not run again. "}${RETRY_EFFECT}</p>
   <//>`;
 }
@@ -144,7 +143,7 @@ export function RetryFailuresDialog({ filters, close }) {
 /** Retries the failed steps of a workflow. id: any of its tasks or groups. */
 export function RetryWorkflowDialog({ vhost, id, close }) {
   const preview = usePreview(async (signal) => {
-    const seen = await retry({ vhost, workflow: id, skip_errbacks: true, dry_run: true }, signal);
+    const seen = await retry({ vhost, workflow: id, dry_run: true }, signal);
     return { ...seen, body: { vhost, workflow: id, until: String(seen.until_ms) } };
   });
   const names = Object.entries(sumCounts([preview.seen?.names, preview.seen?.skipped_names]));

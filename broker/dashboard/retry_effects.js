@@ -54,6 +54,13 @@ export const RetryEffects = ({ of }) => sentencesOf(of).map(([start, names, kind
   <span>${breakable(start)}${names.map((name, i) => html`${i > 0 && ", "}<b><${Name} of=${name} isTask /></b>`)}.</span>
 </p>`);
 
+/** The choice to also send the tasks that are skipped because of their errbacks. what: such as "2 tasks". */
+export const IncludeErrbacks = ({ what, effects, value, change, purpose }) => html`<label class="check">
+  <input type="checkbox" checked=${value} onChange=${(event) => change(event.target.checked)} />
+  <b>Include ${what} whose errbacks ${effects.unknown ? "may have run" : "ran"}</b>
+</label>
+<p>Select this${purpose} if the errbacks only reported the failure, but not if they undid work, as a refund does.</p>`;
+
 /** of: the state of `usePreview`. */
 export const PreviewedEffects = ({ of: { isDone, seen, fault } }) => html`<div aria-live="polite">
   ${!isDone && html`<p class="faint">Checking for errbacks…</p>`}

@@ -15,9 +15,10 @@ export function RetryTaskDialog({ task, vhost, close }) {
   // A row of the task list does not include the checkpoint.
   const details = useLive(task.found ? null : pathOf(["tasks", task.task_id], { vhost }), 10000).data ?? task;
   const path = pathOf(["tasks", task.task_id, "again"]);
-  const preview = usePreview((signal) => request(path, { method: "POST", body: { vhost, force: true, dry_run: true }, signal, within: LONG_MS }));
+  const preview = usePreview((signal) => request(path, { method: "POST", body: { vhost, force: true, skip_errbacks: false, dry_run: true }, signal, within: LONG_MS }));
   const work = async () => {
-    const sent = await request(path, { method: "POST", body: { vhost, force, start_over } }).catch((why) => {
+    // The user has confirmed the errbacks that the preview names.
+    const sent = await request(path, { method: "POST", body: { vhost, force, start_over, skip_errbacks: !preview.seen } }).catch((why) => {
       if (why.status === 409 && why.message.endsWith("use force to retry it anyway")) setForce(true);
       throw why;
     });

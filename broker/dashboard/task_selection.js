@@ -5,7 +5,7 @@ import { LONG_MS, pathOf, request } from "./live.js";
 import { Name, exact, plural } from "./parts.js";
 import { Confirm } from "./confirm.js";
 import { RETRY_EFFECT, lostNote } from "./retry.js";
-import { PreviewedEffects, sumEffects, usePreview, withEffects } from "./retry_effects.js";
+import { IncludeErrbacks, PreviewedEffects, sumEffects, usePreview, withEffects } from "./retry_effects.js";
 import { REVOKE_EFFECT } from "./task_actions.js";
 
 const LISTED = 5; // maximum number of task names in a dialog
@@ -52,19 +52,27 @@ const affectsOneTask = (fault) => [400, 404, 409].includes(fault.status);
 
 export function RetrySelected({ vhost, tasks, ...more }) {
   const retry = (id, options, signal) => request(pathOf(["tasks", id, "again"]), { method: "POST", body: { vhost, ...options }, signal, within: LONG_MS });
+  const [isIncluded, setIncluded] = useState(false);
   const preview = usePreview(async (signal) => {
     const replies = [];
-    for (const { task_id } of tasks) replies.push(await retry(task_id, { dry_run: true }, signal).catch((fault) => (affectsOneTask(fault) ? {} : Promise.reject(fault))));
-    return { effects: sumEffects(replies.map((each) => each.effects)) };
+    for (const { task_id } of tasks) replies.push(await retry(task_id, { skip_errbacks: false, dry_run: true }, signal).catch((fault) => (affectsOneTask(fault) ? {} : Promise.reject(fault))));
+    const held = tasks.filter((_, i) => replies[i].effects?.after_errback || replies[i].effects?.unknown);
+    return { effects: sumEffects(replies.map((each) => each.effects)), held: new Set(held.map((each) => each.task_id)) };
   });
+  const held = preview.seen?.held ?? new Set();
+  const count = tasks.length - (isIncluded ? 0 : held.size);
   const work = async ({ stopped, progress }) => {
     const [skipped, caused] = [{}, []];
     const skip = (why) => (skipped[why] = (skipped[why] ?? 0) + 1);
     let sent = 0;
     for (const [i, { task_id }] of tasks.entries()) {
       if (stopped()) break;
+      if (held.has(task_id) && !isIncluded) {
+        skip("the errbacks have run or are unknown");
+        continue;
+      }
       try {
-        const { already, effects } = await retry(task_id);
+        const { already, effects } = await retry(task_id, { skip_errbacks: !isIncluded });
         caused.push(effects);
         if (already) skip("already retried");
         else sent += 1;
@@ -78,9 +86,10 @@ export function RetrySelected({ vhost, tasks, ...more }) {
     return { text: withEffects(doneText(sent, "retried"), sumEffects(caused)), skipped };
   };
   const lost = tasks.filter((run) => run.state === "lost").length;
-  return html`<${ConfirmSelected} verb="Retry" tasks=${tasks} ready=${preview.isDone} work=${work} ...${more}>
+  return html`<${ConfirmSelected} verb="Retry" tasks=${tasks} button=${count ? `Retry ${exact(count)}` : "Retry"} ready=${preview.isDone && count > 0} work=${work} ...${more}>
     ${lostNote(lost)}
     <${PreviewedEffects} of=${preview} />
+    ${held.size > 0 && html`<${IncludeErrbacks} what=${plural(held.size, "task")} effects=${preview.seen.effects} value=${isIncluded} change=${setIncluded} />`}
     <p>${RETRY_EFFECT}</p>
   <//>`;
 }

@@ -10,10 +10,10 @@ from msgspec import Meta
 
 from broker.client import Client
 from broker.client.queues import selection
-from broker.client.tasks.redrive_effects import ObservedAction
+from broker.client.tasks.redrive_effects import AFTER_ERRBACK, ObservedAction
 from broker.http.responses import BadRequest
 from broker.wire.queues import STATES, PageView
-from broker.wire.retry_effects import RetryEffects
+from broker.wire.retry_effects import SKIP_ERRBACKS, RetryEffects
 from broker.wire.status import excerpt
 
 SELECTED_MAX: Final = 1000
@@ -57,6 +57,7 @@ class MessageChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     after: Annotated[tuple[MessageId, ...], Meta(min_length=1, max_length=2)] | None = None
     """The `next` value from the previous response."""
     dry_run: bool = False
+    skip_errbacks: Annotated[bool, Meta(description=SKIP_ERRBACKS)] = True
 
 
 class ChosenView(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -69,6 +70,9 @@ class ChosenView(msgspec.Struct, frozen=True, omit_defaults=True):
     """Cursor to pass as `after` to continue, or null if there are no more messages."""
     dry_run: bool
     effects: RetryEffects | None = None  #: of sending the matching dead tasks again, if any
+    skipped_errbacks: int = 0  #: the part of `skipped` that is due to `skip_errbacks`
+    skipped_effects: RetryEffects | None = None  #: their `effects`
+    incomplete: bool = False  #: a selected message was skipped, or one of `ids` was not found
 
 
 def messages(client: Client, name: str, **chosen: Any) -> PageView:
@@ -105,9 +109,8 @@ def change_messages(client: Client, name: str, body: MessageChoice, *, verb: str
         text = "ids, task, task_id, older_than: set at least one, or use purge to delete everything"
         raise BadRequest(text)
     target = _target(body) if verb == "move" or has_target else None
-    action = ObservedAction(
-        client, verb, selection.action_of(client, name, verb, target, dry_run=body.dry_run)
-    )
+    change = selection.action_of(client, name, verb, target, dry_run=body.dry_run)
+    action = ObservedAction(client, verb, change, skip_errbacks=body.skip_errbacks)
     limit = body.limit
     if body.rate is not None:
         limit = max(1, min(limit, int(body.rate * RATE_S)))
@@ -121,7 +124,15 @@ def change_messages(client: Client, name: str, body: MessageChoice, *, verb: str
         rate=None if body.dry_run else body.rate,
     )
     return ChosenView(
-        outcome.matched, outcome.done, outcome.skipped, outcome.next, body.dry_run, action.effects()
+        outcome.matched,
+        outcome.done,
+        outcome.skipped,
+        outcome.next,
+        body.dry_run,
+        action.effects(),
+        skipped_errbacks=outcome.skipped.get(AFTER_ERRBACK, 0),
+        skipped_effects=action.skipped_effects(),
+        incomplete=outcome.is_incomplete or outcome.matched < len(set(body.ids)),
     )
 
 

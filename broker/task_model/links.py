@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from broker.task_model.headers import parse_time_ms
 from broker.task_model.task_json import UNREADABLE, decode_task_json
 from broker.task_model.workflows import GROUP, TASK, parse_links, parse_signature
@@ -35,11 +37,17 @@ NO_LINKS: Final = Links()
 UNKNOWN_LINKS: Final = Links(is_known=False)
 
 
+class _Body(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    args: Any
+    kwargs: Any
+    embed: dict[str, Any] | None = None
+
+
 def read_links(headers: Mapping[str, Any], body: bytes | str) -> Links:
     """Return the links of a task message, which are unknown unless its body is complete JSON."""
     try:
-        _, _, embed = decode_task_json(body, tuple[Any, Any, dict[str, Any] | None])
-        if not any((embed := embed or {}).values()) and REPAIRS_PART not in headers:
+        embed = decode_task_json(body, _Body).embed or {}
+        if not any(embed.values()) and REPAIRS_PART not in headers:
             return NO_LINKS
         own = {"link": embed.get("callbacks"), "group_id": headers.get("group"), "headers": headers}
         return _links_of({"options": embed | own}, embed.get("errbacks"))

@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
 
 from broker.wire.status import count_text, printable
+
+SKIP_ERRBACKS: Final = (
+    "Skip tasks whose errbacks have run or are unknown, because an errback may have undone their "
+    "workflow."
+)
+"""The description of the option that every retry and redrive has."""
 
 
 class RetryEffects(msgspec.Struct, frozen=True, kw_only=True):

@@ -266,7 +266,7 @@ def test_messages_are_moved_and_deleted_individually(
     through = ("queue", "move", other, "--exchange", "amq.direct", "--yes")
     nowhere = raftmq(calm_cluster, *through, "--routing-key", "no-such-key", code=1, text=True)
     assert "routes 'no-such-key' to no queue" in nowhere
-    stayed = raftmq(calm_cluster, *through)
+    stayed = raftmq(calm_cluster, *through, code=1)
     assert (stayed["matched"], stayed["done"], sum(stayed["skipped"].values())) == (3, 0, 3)
     assert len(client.browse(other).messages) == 3
     both = raftmq(calm_cluster, "queue", "move", other, "--yes", code=2, text=True)
@@ -289,7 +289,8 @@ def test_dry_run_reports_same_outcome_as_real_run(
     assert held is not None
     (number,) = [message.id for message in client.browse(queue, "checked_out").messages]
     for word in ("--dry-run", "--yes"):
-        said = raftmq(calm_cluster, "message", "delete", queue, number, word)
+        code = int(word == "--yes")
+        said = raftmq(calm_cluster, "message", "delete", queue, number, word, code=code)
         assert (said["matched"], said["done"]) == (1, 0)
         assert said["skipped"] == {"the message is in flight to a consumer": 1}
     origin, dead = dead_letters(client, 2)

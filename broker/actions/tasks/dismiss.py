@@ -10,6 +10,7 @@ from msgspec import Meta
 
 from broker.actions.action import Action, Plan, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
+from broker.actions.messages_as_text import not_found_text
 from broker.actions.shell_words import command_line
 from broker.actions.tasks.revoke import link_lines
 from broker.errors import PreconditionFailed
@@ -32,6 +33,7 @@ class DismissedView(msgspec.Struct, frozen=True, kw_only=True):
     successors: dict[str, int]  #: how many steps of each name will not run
     unknown: int  #: tasks whose successors could not be read
     not_found: list[str]  #: IDs that have no message
+    incomplete: bool  #: `in_flight` is not 0
 
 
 class DismissTasks(Action):
@@ -65,8 +67,8 @@ class DismissTasks(Action):
         shown = msgspec.structs.asdict(seen)
         if not seen.removed:
             text = "nothing to dismiss: these tasks have no waiting messages"
-            notes, is_incomplete = _in_flight_lines(seen), bool(seen.in_flight)
-            return Plan(text, shown, is_noop=True, notes=notes, is_incomplete=is_incomplete)
+            notes = _in_flight_lines(seen)
+            return Plan(text, shown, is_noop=True, notes=notes, is_incomplete=seen.incomplete)
         text = f"dismiss {count_text(seen.removed, 'waiting message')}"
         return Plan(text, shown, cautions=_consequences(seen))
 
@@ -93,6 +95,7 @@ class DismissTasks(Action):
             successors=links.successors(),
             unknown=links.unknown,
             not_found=[id for id, found in traced.items() if not found],
+            incomplete=bool(in_flight),
         )
 
     def act(self, client: Client) -> DismissedView:
@@ -106,19 +109,20 @@ class DismissTasks(Action):
             for keys in chunked(map(wire.task_key, self.task_ids), wire.REVOKED_MAX)
         )
         in_flight = sum(map(len, client.find_tasks(self.task_ids).values()))
-        return msgspec.structs.replace(seen, removed=removed, in_flight=in_flight, dry_run=False)
+        return msgspec.structs.replace(
+            seen, removed=removed, in_flight=in_flight, dry_run=False, incomplete=bool(in_flight)
+        )
 
     def report(self, client: Client, answer: DismissedView) -> Report:
         lines = f"dismissed {count_text(answer.removed, 'waiting message')}"
         text = "\n".join((lines, *_consequences(answer)))
-        return Report(text, msgspec.structs.asdict(answer), bool(answer.in_flight))
+        return Report(text, msgspec.structs.asdict(answer), answer.incomplete)
 
 
 def _consequences(seen: DismissedView) -> tuple[str, ...]:
     lines = [*link_lines(_SUCCESSORS, seen.successors, seen.unknown), *_in_flight_lines(seen)]
-    if ids := seen.not_found:
-        others = f" and {count_text(len(ids) - 1, 'other ID')}" if len(ids) > 1 else ""
-        lines.append(f"no message was found for {excerpt(ids[0])}{others}")
+    if seen.not_found:
+        lines.append(not_found_text(seen.not_found))
     return tuple(lines)
 
 

@@ -37,6 +37,7 @@ class ErasureView(msgspec.Struct, frozen=True, kw_only=True):
     chords: int  #: failed chords, which can no longer be repaired
     remaining: Remaining
     dry_run: bool
+    incomplete: bool  #: `remaining` is not empty
 
 
 class EraseRuns(RunFilters, kw_only=True):
@@ -106,7 +107,8 @@ class EraseRuns(RunFilters, kw_only=True):
             embedded=self.embedded,
         )
         erased.names = dict(Counter(erased.names).most_common())
-        return ErasureView(**msgspec.structs.asdict(erased), dry_run=dry_run)
+        incomplete = erased.remaining != Remaining()
+        return ErasureView(**msgspec.structs.asdict(erased), dry_run=dry_run, incomplete=incomplete)
 
     def _notes(self, view: ErasureView) -> Iterator[str]:
         yield from _describe_remaining(view.remaining)
@@ -125,9 +127,7 @@ class EraseRuns(RunFilters, kw_only=True):
         text = "nothing to erase: no finished task matches"
         if self.containing:
             text += f" the phrase {self.containing!r} (one phrase, whole words, no wildcards)"
-        return Plan(
-            text, shown, is_noop=True, notes=notes, is_incomplete=seen.remaining != Remaining()
-        )
+        return Plan(text, shown, is_noop=True, notes=notes, is_incomplete=seen.incomplete)
 
     def act(self, client: Client) -> ErasureView:
         return self._erase(client, dry_run=self.dry_run)
@@ -138,11 +138,7 @@ class EraseRuns(RunFilters, kw_only=True):
             *self._notes(answer),
             "to remove the bytes from disk too, see `raftmq manual personal-data`",
         )
-        return Report(
-            "\n".join(lines),
-            msgspec.to_builtins(answer),
-            is_incomplete=answer.remaining != Remaining(),
-        )
+        return Report("\n".join(lines), msgspec.to_builtins(answer), answer.incomplete)
 
 
 def _describe_remaining(remaining: Remaining) -> Iterator[str]:

@@ -71,12 +71,13 @@ class TaskResumed(msgspec.Struct, frozen=True):
     calls: int  #: number of calls that were set aside
 
 
-class TaskDiscarded(msgspec.Struct, frozen=True):
+class TaskDiscarded(msgspec.Struct, frozen=True, omit_defaults=True):
     """The result of discarding the calls of a task name that are set aside."""
 
     task: str  #: the full name
     calls: int  #: number of calls that were removed, or that a dry run would remove
     remaining: int  #: number of calls that are still set aside; repeat the request to remove them
+    incomplete: bool = False  #: `remaining` is not 0
 
 
 class PauseTask(Action):
@@ -218,7 +219,7 @@ class DiscardTask(Action):
 
     def plan(self, client: Client) -> Plan:
         found, _ = self._resolve(client)
-        shown, calls = msgspec.structs.asdict(found), _calls_text(found)
+        shown, calls = msgspec.to_builtins(found), _calls_text(found)
         if not found.calls:
             text = f"nothing to discard: there are {calls}. {_READY_CALLS_KEPT}"
             return Plan(text, shown, is_noop=True)
@@ -237,16 +238,16 @@ class DiscardTask(Action):
             if done >= DISCARDED_MAX:
                 break
         remaining = sum(each.count for each in _waiting_tasks(client) if each.task == found.task)
-        return TaskDiscarded(found.task, done, remaining)
+        return TaskDiscarded(found.task, done, remaining, bool(remaining))
 
     def report(self, client: Client, answer: TaskDiscarded) -> Report:
         rest = f"; repeat the command for {answer.remaining:,} more" if answer.remaining else ""
         text = f"discarded {_calls_text(answer)}{rest}. {_READY_CALLS_KEPT}"
-        return Report(text, msgspec.structs.asdict(answer))
+        return Report(text, msgspec.to_builtins(answer), answer.incomplete)
 
     def _resolve(self, client: Client) -> tuple[TaskDiscarded, list[str]]:
         """Return the result of a dry run, and the queues that have such calls."""
-        waiting = _waiting_tasks(client)
+        waiting = _waiting_tasks(client, needs_all=True)
         names = {each.task for each in waiting}
         if not (task := full_task_name(self.name, names)):
             state = "is neither paused nor waiting for a suitable worker"

@@ -63,6 +63,7 @@ class Again(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     queue: Name = ""  #: destination queue; defaults to the task's original queue
     force: bool = False  #: retry even if already retried or succeeded, or if its chain is lost
     start_over: bool = False  #: run a resumable task from the beginning, not from its checkpoint
+    skip_errbacks: bool = True  #: reject the retry if the task's errbacks have run or are unknown
     dry_run: bool = False  #: only report the effects; `task_id` is then empty unless `already`
 
 
@@ -94,8 +95,21 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
     content, priority = kept or _rebuilt_message(client, failed, origin)
     run = FailedRun.from_run(failed, has_message=True, content=content)
     queue = how.queue or run.queue
-    found = EffectReader(client).effects([run.links if kept else UNKNOWN_LINKS])
+    reader = EffectReader(client)
+    found = reader.effects([run.links if kept else UNKNOWN_LINKS])
     effects = None if found == RetryEffects() else found
+
+    def check_errbacks() -> None:
+        # A task that is rebuilt from its result has no later steps.
+        if how.skip_errbacks and kept and reader.may_follow_errback(run.links):
+            ran = f"have run ({', '.join(found.errbacks)})" if found.errbacks else "are unknown"
+            raise PreconditionFailed(
+                f"the errbacks of task '{id}' {ran}, and may have undone its workflow. To retry "
+                "it anyway, add --no-skip-errbacks (`skip_errbacks: false` over HTTP)"
+            )
+
+    if how.force:
+        check_errbacks()
     if how.force and how.dry_run:
         return RetryOutcome("", queue, effects=effects)
     if how.force:
@@ -108,6 +122,7 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
         return RetryOutcome(new_id, queue, effects=effects)
     chosen = retry.assign_verdicts(client, Selection(TaskFilter()), [run], queue=queue)
     if chosen.verdicts[run] is Verdict.SENT:
+        check_errbacks()
         if kept is None:
             _check_no_steps_lost(client, id, chosen.letters.get(run.task_id, ()))
         if how.dry_run:

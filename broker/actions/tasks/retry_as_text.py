@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import Final
 
 from broker.tables import dotted_names, fit_output, with_short_names
 from broker.wire.retry_effects import RetryEffects
+
+ERRBACKS_HINT: Final = (
+    "add --no-skip-errbacks if the errbacks only reported the failure, but not if they undid work, "
+    "as a refund does"
+)
 
 
 def effect_lines(effects: RetryEffects) -> list[str]:

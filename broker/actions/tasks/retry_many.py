@@ -13,17 +13,18 @@ from broker.actions.fields import ONLY_HTTP, InCommand
 from broker.actions.progress import report_progress
 from broker.actions.shell_words import command_line
 from broker.actions.tasks.history_as_text import gap_text
-from broker.actions.tasks.retry_as_text import shortened
+from broker.actions.tasks.retry_as_text import ERRBACKS_HINT, shortened
 from broker.actions.tasks.run_filters import RunFilters
 from broker.actions.times import DEPLOY
 from broker.errors import ConfigError
 from broker.wire.access import Role
-from broker.wire.retry_effects import RetryEffects
+from broker.wire.retry_effects import SKIP_ERRBACKS, RetryEffects
 from broker.wire.status import count_text, printable
 from broker.wire.tasks import HistoryGap
 
 if TYPE_CHECKING:
     from broker.client import Client
+    from broker.client.tasks.retry import Selection
 
 LISTED_MAX: Final = 100
 NAMES_SHOWN: Final = 3
@@ -60,10 +61,11 @@ class RerunView(msgspec.Struct, frozen=True, kw_only=True):
     dry_run: bool
     gap: HistoryGap | None = None  #: set if matching runs may have been deleted from the history
     effects: RetryEffects  #: of the tasks in `sent`
-    skipped_errbacks: int  #: skipped because of `skip_errbacks`
+    skipped_errbacks: int  #: skipped: its errbacks have run or are unknown
     skipped_effects: RetryEffects  #: `effects` of the tasks in `skipped_errbacks`
     skipped_names: dict[str, int]  #: their `names`
     skipped_lost: int  #: their `lost`
+    incomplete: bool  #: a failed task remains without a retry, or the workflow cannot complete
 
 
 class RunAgain(RunFilters, kw_only=True):
@@ -74,8 +76,9 @@ class RunAgain(RunFilters, kw_only=True):
     original chain and callbacks. Tasks that were already retried or have since succeeded are
     skipped. Errors that a task declares in `throws` are retried only with `--state expected`.
 
-    The output names the errbacks that have already run and the steps that will follow. With
-    --workflow, the command exits with 1 if the retries cannot complete the workflow.
+    Tasks whose errbacks have run are skipped too, unless you add --no-skip-errbacks. The command
+    exits with 1 if it leaves a failed task without a retry or, with --workflow, if the retries
+    cannot complete the workflow.
 
     With a TASK_ID, the command prints the new ID without asking for confirmation, and --queue is
     the destination. Rerunning a task that has not failed requires RaftMQ's result backend and
@@ -98,9 +101,7 @@ class RunAgain(RunFilters, kw_only=True):
         Meta(description="Only the failed steps of the workflow that has this task or group."),
         InCommand(metavar="ID"),
     ] = ""
-    skip_errbacks: Annotated[
-        bool, Meta(description="Skip tasks whose errbacks have run, or are unknown.")
-    ] = False
+    skip_errbacks: Annotated[bool, Meta(description=SKIP_ERRBACKS)] = True
     start_over: Annotated[
         bool,
         Meta(description="Run resumable tasks from the beginning, not from their checkpoints."),
@@ -140,13 +141,13 @@ class RunAgain(RunFilters, kw_only=True):
             warnings = _other_obstacles(client, id, has_retries=bool(chosen.verdicts))
         reader = EffectReader(client)
         reader.read_chords(run.links for run in runs)
-        skipped = [e for e in runs if self.skip_errbacks and reader.may_follow_errback(e.links)]
-        for run in skipped:
-            del chosen.verdicts[run]
+        if self.skip_errbacks:
+            chosen.skip_errbacks(reader)
         if not dry_run:
             send_retries(client, chosen, report_progress, start_over=self.start_over)
-        sent = chosen.runs(Verdict.SENT)
+        sent, skipped = chosen.runs(Verdict.SENT), chosen.runs(Verdict.SKIPPED_ERRBACKS)
         again = [name for run in sent for name in set(repeated.get(run.new_id, ()))]
+        effects = reader.effects((run.links for run in sent), warnings, again)
         return RerunView(
             **chosen.counts(),
             not_kept=sum(not run.keeps_arguments for run in chosen.runs(Verdict.WITHOUT_MESSAGE)),
@@ -157,19 +158,20 @@ class RunAgain(RunFilters, kw_only=True):
             until_ms=chosen.wanted.until_ms,
             dry_run=dry_run,
             gap=chosen.gap,
-            effects=reader.effects((run.links for run in sent), warnings, again),
-            skipped_errbacks=len(skipped),
+            effects=effects,
             skipped_names=dict(Counter(run.task for run in skipped).most_common()),
             skipped_lost=sum(run.is_lost for run in skipped),
             skipped_effects=reader.effects(run.links for run in skipped),
+            incomplete=bool(id and effects.warnings) or _leaves_failures(chosen, effects),
         )
 
-    def _is_incomplete(self, seen: RerunView) -> bool:
-        return bool(self.workflow and (seen.effects.warnings or seen.skipped_errbacks))
-
     def _effect_lines(self, seen: RerunView) -> list[str]:
-        verdict = ["this does not complete the workflow"] if self._is_incomplete(seen) else []
-        return _shortened(seen, *seen.effects.lines()) + verdict
+        lines = _shortened(seen, *seen.effects.lines())
+        if self.workflow and seen.incomplete:
+            lines.append("this does not complete the workflow")
+        if seen.skipped_errbacks:
+            lines.append(ERRBACKS_HINT)
+        return lines
 
     def plan(self, client: Client) -> Plan:
         seen = self._retry(client, dry_run=True)
@@ -190,11 +192,7 @@ class RunAgain(RunFilters, kw_only=True):
             if seen.gap:
                 text += f"; {gap_text(seen.gap)}"
             return Plan(
-                text,
-                shown,
-                is_noop=True,
-                notes=tuple(effects),
-                is_incomplete=self._is_incomplete(seen),
+                text, shown, is_noop=True, notes=tuple(effects), is_incomplete=seen.incomplete
             )
         # Pin the period, so that tasks that fail during the confirmation prompt are not included.
         self.since, self.until = str(seen.since_ms), str(seen.until_ms)
@@ -207,10 +205,6 @@ class RunAgain(RunFilters, kw_only=True):
             notes.append(f"skipped: {others}")
         if seen.gap:
             notes.append(gap_text(seen.gap))
-        if seen.effects.errbacks:
-            effects.append(
-                "add --skip-errbacks if an errback has undone the work, as a refund does"
-            )
         text = f"retry {count_text(seen.sent, 'task')} ({'; '.join(notes)})"
         return Plan(text, shown, cautions=tuple(effects))
 
@@ -228,7 +222,20 @@ class RunAgain(RunFilters, kw_only=True):
         elif answer.sent:
             name = next(iter(answer.names)) if len(answer.names) == 1 else ""
             text += f"\nrun `{command_line('task list', exact_task=name)}` to see their outcomes"
-        return Report(text, msgspec.structs.asdict(answer), self._is_incomplete(answer))
+        return Report(text, msgspec.structs.asdict(answer), answer.incomplete)
+
+
+def _leaves_failures(chosen: Selection, effects: RetryEffects) -> bool:
+    """Return whether a selected task stays failed, or the requested period may have had more."""
+    from broker.client.tasks.retry import Verdict
+
+    handled = (Verdict.SENT, Verdict.ALREADY, Verdict.SUCCEEDED)
+    left = [run for run, verdict in chosen.verdicts.items() if verdict not in handled]
+    repairs_chords = not effects.warnings and any(
+        run.links.chord for run, verdict in chosen.verdicts.items() if verdict in handled
+    )
+    has_gap = bool(chosen.gap and chosen.wanted.since_ms)
+    return has_gap or any(not (run.is_chord_body and repairs_chords) for run in left)
 
 
 def _other_obstacles(client: Client, id: str, *, has_retries: bool) -> list[str]:

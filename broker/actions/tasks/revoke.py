@@ -9,6 +9,7 @@ import msgspec
 
 from broker.actions.action import Action, DoneView, Plan, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
+from broker.actions.messages_as_text import not_found_text
 from broker.actions.tasks.pauses import set_aside_hint
 from broker.errors import NotFound
 from broker.wire.access import Role
@@ -26,6 +27,8 @@ class RevokedView(msgspec.Struct, frozen=True):
     marked: int  #: in-flight messages, which are dropped if they are requeued
     dry_run: bool
     unfinished: list[str] = []  #: in a dry run, the tasks that may still run, unlike dead letters
+    not_found: list[str] = []  #: tasks without a message, which have finished or are not sent yet
+    incomplete: bool = False  #: `not_found` has tasks, which are not revoked
 
 
 class RevokeTasks(Action):
@@ -33,7 +36,8 @@ class RevokeTasks(Action):
 
     A worker discards a task that it has reserved. A running task continues, but is dropped if it is
     requeued; to stop it, use `raftmq task terminate`. A chord fails if one of its parts is revoked,
-    and calls its errbacks; `raftmq task dismiss` avoids that.
+    and calls its errbacks; `raftmq task dismiss` avoids that. Exits with 1 if a task has no message
+    to revoke, because it has finished or has not been sent yet.
     """
 
     command = "task revoke"
@@ -55,12 +59,14 @@ class RevokeTasks(Action):
         from broker.client.tasks.waiting_links import WaitingLinks
 
         seen = preview_revocation(client, self.task_ids)
-        shown = {"removed": seen.removed, "marked": seen.marked}
+        shown: dict[str, object] = {"removed": seen.removed, "marked": seen.marked}
         if not seen.removed and not seen.marked:
             if hint := set_aside_hint(client, self.task_ids):
                 raise NotFound(f"`raftmq task revoke` takes task IDs, not names. {hint}")
             nothing = "nothing to revoke: these tasks have no queued or in-flight messages"
-            return Plan(nothing, shown, is_noop=True)
+            missing = self._not_found(client)
+            shown |= {"not_found": missing} if missing else {}
+            return Plan(nothing, shown, is_noop=True, is_incomplete=bool(missing))
         tasks = "1 task" if len(self.task_ids) == 1 else f"{len(self.task_ids):,} tasks"
         counts = f"{seen.removed} waiting, {seen.marked} in flight"
         links = WaitingLinks(client, seen.unfinished)
@@ -70,14 +76,31 @@ class RevokeTasks(Action):
     def act(self, client: Client) -> RevokedView:
         from broker.client.tasks.revocable import preview_revocation
 
+        missing = self._not_found(client)
         if self.dry_run:
-            return RevokedView(**preview_revocation(client, self.task_ids)._asdict(), dry_run=True)
-        return RevokedView(*client.revoke_tasks(self.task_ids), dry_run=False)
+            counts = preview_revocation(client, self.task_ids)._asdict()
+        else:
+            counts = client.revoke_tasks(self.task_ids)._asdict()
+        return RevokedView(
+            **counts, dry_run=self.dry_run, not_found=missing, incomplete=bool(missing)
+        )
+
+    def _not_found(self, client: Client) -> list[str]:
+        """Return the tasks that have no message, and are not known to be revoked already."""
+        from broker.client.tasks.retry import stored_states
+
+        absent = [id for id, found in client.trace_tasks(self.task_ids).items() if not found]
+        states = stored_states(client, absent)
+        return [id for id in absent if states.get(id) != "REVOKED"]
 
     def report(self, client: Client, answer: RevokedView) -> Report:
         held = f"marked {answer.marked} in flight as revoked"
-        shown = {"removed": answer.removed, "marked": answer.marked}
-        return Report(f"removed {count_text(answer.removed, 'waiting message')}, {held}", shown)
+        shown: dict[str, object] = {"removed": answer.removed, "marked": answer.marked}
+        lines = [f"removed {count_text(answer.removed, 'waiting message')}, {held}"]
+        if answer.not_found:
+            shown["not_found"] = answer.not_found
+            lines.append(not_found_text(answer.not_found))
+        return Report("\n".join(lines), shown, answer.incomplete)
 
 
 def link_lines(label: str, counts: Mapping[str, int], unknown: int) -> tuple[str, ...]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -14,11 +13,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 import click
 import msgspec
 
+from broker.actions.action import Report
 from broker.actions.policy_effects import PolicyEffects, predict_effects
 from broker.actions.tasks.pauses import task_pauses
+from broker.cli.action_commands import print_report
 from broker.cli.addresses import client_url
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
-from broker.cli.connection import connected, json_option, options, print_result, url_option
+from broker.cli.connection import connected, json_option, options, url_option
 from broker.cli.node_requests import request_any_node
 from broker.cli.output import Group
 from broker.cli.progress import ProgressLine
@@ -27,7 +28,7 @@ from broker.core.metadata.routing import PREDECLARED
 from broker.definitions import file_format as files
 from broker.definitions.arguments import FullArgumentIndex
 from broker.definitions.schedules import ScheduleDefinition, definition_of, entry_of
-from broker.errors import AccessRefused, InvalidArgument, Refused
+from broker.errors import AccessRefused, InvalidArgument, Refused, Unavailable
 from broker.system.text_files import decode_text, read_limited
 from broker.wire.base import convert_struct
 from broker.wire.rate_spellings import with_canonical_rates
@@ -124,7 +125,7 @@ def load(file: str, dry_run: bool, yes: bool, url: str, as_json: bool) -> None:
     Entries without a virtual host are created in the virtual host of --url.
 
     New users get the password from the file. If it has none, a password is generated and shown only
-    once. Exits with 1 if an entry was rejected or already exists with different settings.
+    once. Exits with 1 if an entry was skipped or rejected, or exists with different settings.
     """
     with connected(url) as client:
         wanted, left_out = _read(file, client.address.vhost)
@@ -156,6 +157,10 @@ def load(file: str, dry_run: bool, yes: bool, url: str, as_json: bool) -> None:
                 done.append(each)
             except (Refused, click.ClickException) as error:
                 failed.append(f"{each}: {error}")
+            except Unavailable as error:  # the passwords that were generated must still be shown
+                rest = f"{len(changes) - number:,} further changes were not attempted"
+                failed.append(f"{each} may not have been applied, and {rest}: {error}")
+                break
     answer = {
         "dry_run": dry_run,
         "changes": [each.as_json() for each in done],
@@ -171,9 +176,8 @@ def load(file: str, dry_run: bool, yes: bool, url: str, as_json: bool) -> None:
         "warnings": effects.warnings(),
         "failed": failed,
     }
-    print_result(answer, as_json, lambda: _text(done, same, remarks, passwords, dry_run=dry_run))
-    if failed:
-        sys.exit(1)
+    text = _text(done, same, remarks, passwords, dry_run=dry_run)
+    print_report(Report(text, answer, is_incomplete=bool(failed or left_out)), as_json)
 
 
 # --- planning and applying changes --------------------------------------------------------

@@ -29,6 +29,7 @@ from broker.cli.confirmation import confirm, dry_run_option, yes_option
 from broker.cli.connection import connected, json_option, options, print_result, url_option
 from broker.cli.message_selection import (
     change_messages,
+    errbacks_option,
     filter_options,
     selection,
     state_option,
@@ -272,6 +273,7 @@ def purge(
 @click.option("--rate", metavar="N/s", help="Maximum rate, such as 50/s.")
 @state_option("ready")
 @filter_options
+@errbacks_option
 @confirmation_options
 def move(name: str, **how: Any) -> None:
     """Move ready messages to another queue or exchange, without loss or duplication."""
@@ -286,6 +288,7 @@ def move(name: str, **how: Any) -> None:
 @queue_argument
 @state_option("parked")
 @filter_options
+@errbacks_option
 @confirmation_options
 def requeue(name: str, **how: Any) -> None:
     """Make a queue's dead letters or scheduled messages ready for delivery now.
@@ -305,11 +308,12 @@ def requeue(name: str, **how: Any) -> None:
     help="The destination queue, instead of each message's original queue.",
 )
 @filter_options
+@errbacks_option
 @confirmation_options
 def redrive(name: str, **how: Any) -> None:
     """Return the dead letters in a queue to their original queues.
 
-    This includes dead letters that are parked in the queue.
+    This includes dead letters that are parked in the queue. Exits with 1 if one is skipped.
     """
     change_messages(name, "redrive", states=("ready", "parked"), **how)
 
@@ -389,6 +393,7 @@ def delete_messages(queue: str, numbers: tuple[str, ...], **how: Any) -> None:
 @of_queue_argument
 @numbers_argument
 @target_options
+@errbacks_option
 @confirmation_options
 def move_messages(queue: str, numbers: tuple[str, ...], **how: Any) -> None:
     """Move messages to another queue or exchange. In-flight messages are skipped."""
@@ -398,6 +403,7 @@ def move_messages(queue: str, numbers: tuple[str, ...], **how: Any) -> None:
 @message.command("requeue")
 @of_queue_argument
 @numbers_argument
+@errbacks_option
 @confirmation_options
 def requeue_messages(queue: str, numbers: tuple[str, ...], **how: Any) -> None:
     """Make dead or scheduled messages ready for delivery now."""

@@ -241,10 +241,9 @@ def again(
         queue=filters.pop("queue"),
         force=force,
         start_over=bool(filters.pop("start_over")),
+        skip_errbacks=bool(filters.pop("skip_errbacks")),
         dry_run=dry_run,
     )
-    if filters["skip_errbacks"]:
-        raise click.UsageError(f"--skip-errbacks requires filters: use --task-id {quoted(id)}")
     if any(filters.values()):
         raise click.UsageError(
             f"specify a TASK_ID or filters, not both: {quoted(id)} was read as a TASK_ID. Quote a "

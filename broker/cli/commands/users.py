@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
@@ -24,6 +25,9 @@ from broker.security.credentials import (
 )
 from broker.system.text_files import decode_text, read_limited
 from broker.wire.access import ALL_VHOSTS, ROLES
+
+if TYPE_CHECKING:
+    from broker.client import Client
 
 role_option = click.option(
     "--role",
@@ -82,6 +86,7 @@ def grant(name: str, role: str, vhosts: tuple[str, ...], url: str) -> None:
     places = _vhosts_or_default(role, vhosts)
     with connected(url) as client:
         client.set_user(name, grants=dict.fromkeys(places, role))
+        _check_not_overridden(client, name, places, role)
     echo(f"user '{name}' now has the {role} role in {', '.join(places)}")
 
 
@@ -96,6 +101,7 @@ def revoke(name: str, vhosts: tuple[str, ...], url: str) -> None:
         if missing:
             raise click.ClickException(f"user '{name}' has no role in {', '.join(missing)}")
         client.set_user(name, grants=dict.fromkeys(vhosts))
+        _check_not_overridden(client, name, vhosts, "")
     echo(f"user '{name}' no longer has a role in {', '.join(vhosts)}")
 
 
@@ -120,6 +126,18 @@ def password(name: str, keep_old: str | None, password_file: str | None, url: st
         client.set_user(name, password=new, keep_old=seconds(keep_old, "--keep-old") or 0.0)
     kept = f"; the old one stays valid for {keep_old}" if keep_old else ""
     _print_password(f"user '{name}' has a new password{kept}", "" if given else new)
+
+
+def _check_not_overridden(client: Client, name: str, vhosts: tuple[str, ...], role: str) -> None:
+    """Raise if a user has more than `role` in these virtual hosts, through a grant for all."""
+    if ALL_VHOSTS in vhosts:
+        return
+    everywhere = find_user(client, name).grants.get(ALL_VHOSTS)
+    if everywhere and (not role or ROLES[everywhere] > ROLES[role]):
+        raise click.ClickException(
+            f"user '{name}' still has the {everywhere} role in {', '.join(vhosts)}, because it "
+            "is granted in all virtual hosts: revoke that with --vhost '*'"
+        )
 
 
 def _vhosts_or_default(role: str, vhosts: tuple[str, ...]) -> tuple[str, ...]:

@@ -28,6 +28,8 @@ Target: TypeAlias = "tuple[str, str | None]"
 """Destination of a move, as (exchange, routing key). None keeps the original routing keys."""
 Action: TypeAlias = "Callable[[list[MessageView]], ActionResult]"
 
+ALREADY_READY = "the message is already ready for delivery"
+"""The only reason for skipping a message that leaves no work undone."""
 STEP_S = 0.1
 """Target interval between batches when a rate limit is set, in seconds."""
 
@@ -57,6 +59,11 @@ class ActionResult:
     done: int = 0  #: matching messages that the action was applied to
     skipped: dict[str, int] = field(default_factory=dict)  #: reason -> number of messages skipped
     next: Cursor = None  #: cursor to resume from, if a limit stopped the action
+
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether a matching message was skipped, although it needed the change."""
+        return bool(self.skipped.keys() - {ALREADY_READY})
 
     def add(self, other: ActionResult) -> None:
         """Add the counts from another batch."""
@@ -337,11 +344,7 @@ def _skip_if_busy(message: MessageView) -> str:
 def _skip_unless_wakeable(message: MessageView) -> str:
     if message.set_aside:
         return "the task is paused or waits for a suitable worker"
-    return (
-        "the message is already ready for delivery"
-        if message.state == "ready"
-        else _skip_if_busy(message)
-    )
+    return ALREADY_READY if message.state == "ready" else _skip_if_busy(message)
 
 
 def _skip_if_unmovable(message: MessageView) -> str:

@@ -1,7 +1,8 @@
-"""Reports the errbacks and next steps of the dead letters that a bulk action sends again."""
+"""Checks the errbacks and next steps of the dead letters that a bulk action sends again."""
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from broker.client.queues.selection import Action, ActionResult, messages_by_id
@@ -15,8 +16,7 @@ from broker.wire.retry_effects import RetryEffects
 if TYPE_CHECKING:
     from broker.client.client import Client
 
-LETTERS_MAX: Final = 10_000
-"""Maximum number of dead letters whose bodies are read."""
+AFTER_ERRBACK: Final = "the task's errbacks have run or are unknown"
 CHAINED_PART: Final = (
     "a chord's body will not run, because its failed part is a chain, which a dead letter cannot "
     "repair: use `raftmq task retry TASK_ID` instead, with --force if the task was already redriven"
@@ -24,28 +24,42 @@ CHAINED_PART: Final = (
 
 
 class ObservedAction:
-    """Wraps an action on messages, and reads the links of the dead tasks that it selects."""
+    """Wraps an action on messages, and reads the links of the dead tasks that it selects.
 
-    def __init__(self, client: Client, verb: str, action: Action) -> None:
-        self._client, self._action = client, action
+    With `skip_errbacks`, it withholds those whose errbacks may have undone their workflow.
+    """
+
+    def __init__(self, client: Client, verb: str, action: Action, *, skip_errbacks: bool) -> None:
+        self._client, self._action, self._skip_errbacks = client, action, skip_errbacks
         self._sends = verb in ("redrive", "requeue", "move")
         self._use_of = StatusContext(client).use_of
         self._reader = EffectReader(client)
-        self._links: list[Links] = []
+        self._sent: Counter[Links] = Counter()
+        self._skipped: Counter[Links] = Counter()
         self._warnings: dict[str, None] = {}
-        self._is_partial = False
 
     def __call__(self, messages: list[MessageView]) -> ActionResult:
         # An unroutable task has not failed, so its errbacks have not run.
-        if self._sends and (queue := messages[0].queue) != UNROUTABLE_TASKS:
-            ids = [each.id for each in messages if each.task and is_dead_letter(each, self._use_of)]
-            left = LETTERS_MAX - len(self._links)
-            self._is_partial |= len(ids) > left
-            letters = messages_by_id(self._client, queue, ids[:left], PREVIEW_MAX)
-            links = list(map(self._links_of, letters))
-            self._reader.read_chords(links)
-            self._links += links
-        return self._action(messages)
+        if not self._sends or messages[0].queue == UNROUTABLE_TASKS:
+            return self._action(messages)
+        skipped = self._check_letters(messages)
+        outcome = self._action([each for each in messages if each.id not in skipped])
+        if skipped:
+            outcome.add(ActionResult(len(skipped), skipped={AFTER_ERRBACK: len(skipped)}))
+        return outcome
+
+    def _check_letters(self, messages: list[MessageView]) -> set[int]:
+        """Count the links of the dead tasks among these messages, and return the IDs to skip."""
+        ids = [each.id for each in messages if each.task and is_dead_letter(each, self._use_of)]
+        letters = messages_by_id(self._client, messages[0].queue, ids, PREVIEW_MAX)
+        links = {letter.id: self._links_of(letter) for letter in letters}
+        self._reader.read_chords(links.values())
+        skipped = set()
+        for id, own in links.items():
+            if self._skip_errbacks and self._reader.may_follow_errback(own):
+                skipped.add(id)
+            (self._skipped if id in skipped else self._sent)[own] += 1
+        return skipped
 
     def _links_of(self, letter: MessageView) -> Links:
         links = read_links(letter.headers, letter.body)
@@ -57,11 +71,13 @@ class ObservedAction:
         return links._replace(body=_without_steps(links.body))
 
     def effects(self) -> RetryEffects | None:
-        """Return the effects of the messages so far, or None if there are none."""
-        partial = f"only the first {LETTERS_MAX:,} dead letters were checked for errbacks"
-        warnings = [*self._warnings, partial] if self._is_partial else self._warnings
-        found = self._reader.effects(self._links, warnings)
+        """Return the effects of the messages so far that were not skipped, or None."""
+        found = self._reader.effects(self._sent.elements(), self._warnings)
         return None if found == RetryEffects() else found
+
+    def skipped_effects(self) -> RetryEffects | None:
+        """Return the effects that the skipped messages would have, or None if there are none."""
+        return self._reader.effects(self._skipped.elements()) if self._skipped else None
 
 
 def _without_steps(links: Links) -> Links:

@@ -33,6 +33,7 @@ from broker.client.queues.messages import Found
 from broker.client.queues.selection import messages_by_id
 from broker.client.session.checks import KEY_BYTES_MAX, chunked, decode_or_none
 from broker.client.tasks.gaps import complete_since
+from broker.client.tasks.retry_effects import EffectReader
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message, retry_id
 from broker.client.tasks.runs import TaskRun
 from broker.client.tasks.status_context import StatusContext
@@ -42,7 +43,14 @@ from broker.task_model.dead_letters import is_dead_letter
 from broker.task_model.links import UNKNOWN_LINKS, Links, read_links
 from broker.task_model.task_json import UNREADABLE, decode_task_json
 from broker.wire.secret_arguments import NOT_KEPT
-from broker.wire.task_ends import FAILED, FINAL_STATES, RESULT_KEY, RETRIABLE, STATE_NAMES
+from broker.wire.task_ends import (
+    FAILED,
+    FINAL_STATES,
+    RESULT_KEY,
+    RETRIABLE,
+    STATE_NAMES,
+    is_failed_body,
+)
 from broker.wire.tasks import DAY_MS, AnnounceAgain, HistoryGap, TaskFilter
 from broker.wire.unique import CALLED_AT, UNIQUE
 
@@ -85,6 +93,7 @@ class Verdict(Enum):
     WITHOUT_MESSAGE = "without_message"
     WITHOUT_QUEUE = "without_queue"
     UNVERIFIED = "unverified"  #: later runs have been deleted, so it may have succeeded since
+    SKIPPED_ERRBACKS = "skipped_errbacks"  #: its errbacks have run, or are unknown
 
 
 class FailedRun(NamedTuple):
@@ -101,6 +110,7 @@ class FailedRun(NamedTuple):
     keeps_arguments: bool = True  #: false if `keep_arguments=False` applied to the run
     is_retained: bool = False  #: the history keeps its later runs for longer than other runs
     links: Links = UNKNOWN_LINKS
+    is_chord_body: bool = False  #: it was never sent, and runs once its chord is repaired
 
     @classmethod
     def from_run(
@@ -113,7 +123,8 @@ class FailedRun(NamedTuple):
         known = run.task_id, run.task, run.queue, run.ended_ms
         kept = run.arguments != NOT_KEPT, run.state in _FAILED_NAMES
         links = UNKNOWN_LINKS if content is None else read_links(content.headers, content.body)
-        return cls(*known, new_id, is_lost, has_message, long_id, *kept, links)
+        is_body = is_failed_body(run.sent_ms, run.error)
+        return cls(*known, new_id, is_lost, has_message, long_id, *kept, links, is_body)
 
     @property
     def full_id(self) -> str:
@@ -137,6 +148,13 @@ class Selection:
         counted = Counter(self.verdicts.values())
         return {verdict.value: counted[verdict] for verdict in Verdict}
 
+    def skip_errbacks(self, reader: EffectReader) -> None:
+        """Leave out the runs whose errbacks may have undone their workflow, as a refund does."""
+        runs = self.runs(Verdict.SENT)
+        reader.read_chords(run.links for run in runs)
+        undone = (run for run in runs if reader.may_follow_errback(run.links))
+        self.verdicts |= dict.fromkeys(undone, Verdict.SKIPPED_ERRBACKS)
+
 
 class NewMessage(NamedTuple):
     """A failed run and the message that will retry it."""
@@ -157,7 +175,9 @@ def _ignore_progress(text: str) -> None:
     pass
 
 
-def run_again(client: Client, wanted: TaskFilter, *, dry_run: bool = False) -> dict[str, int]:
+def run_again(
+    client: Client, wanted: TaskFilter, *, dry_run: bool = False, skip_errbacks: bool = True
+) -> dict[str, int]:
     """Retry the failed tasks that match a filter, at most once per failed run.
 
     This is idempotent: after an error, repeat the call to send the remaining tasks.
@@ -166,13 +186,17 @@ def run_again(client: Client, wanted: TaskFilter, *, dry_run: bool = False) -> d
         client: The client to use.
         wanted: Selects the failed runs. Expected errors are retried only if `states` has them.
         dry_run: Count the runs without sending anything.
+        skip_errbacks: Skip tasks whose errbacks have run or are unknown, because an errback may
+            have undone the earlier steps of their workflow.
 
     Returns:
         The number of runs for each outcome: `sent`, `already`, `succeeded`, `without_message`,
-        `without_queue` and `unverified`. Runs that have been deleted from the history are not
-        counted; see `Tasks.gap`.
+        `without_queue`, `unverified` and `skipped_errbacks`. Runs that have been deleted from the
+        history are not counted; see `Tasks.gap`.
     """
     chosen = select_retries(client, wanted)
+    if skip_errbacks:
+        chosen.skip_errbacks(EffectReader(client))
     if not dry_run:
         send_retries(client, chosen)
     return chosen.counts()

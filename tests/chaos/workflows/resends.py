@@ -47,7 +47,7 @@ class Sender:
         self.root, client = Chain(self.root.parts[1:]), self._site.client
         task_id = first.runs_of(self.root.parts[0].name)[-1].task_id
         if resend is Resend.OPERATOR_RETRY:
-            run_again(client, TaskFilter(task_id=task_id))
+            run_again(client, TaskFilter(task_id=task_id), skip_errbacks=False)
             return
         # A task is not parked if a second worker is lost while it is finalizing the task.
         is_parked = resend is Resend.UNPARK and any(

@@ -94,7 +94,8 @@ class Orders(Shop):
         )
 
     def preview(self, **fields):
-        return RunAgain(**fields or {"since": "1h"}, dry_run=True).act(self.client)
+        fields = fields or {"since": "1h"}
+        return RunAgain(**fields, skip_errbacks=False, dry_run=True).act(self.client)
 
 
 def failures(client):

@@ -150,5 +150,5 @@ def test_part_of_chord_keeps_its_failure(shop, compression):
     chord([part, shop.price.s(1)], shop.total.s())()
     history_of(shop.client, "part", 1)
     shop.then = lambda task: 7
-    shop.wait_for(shop.retry("part"), 7)
+    shop.wait_for(shop.retry("part", skip_errbacks=False), 7)
     assert shop.outcome("part") == "FAILURE"

@@ -12,9 +12,10 @@ from click.testing import CliRunner
 
 from broker.actions.tasks.retry_many import RunAgain
 from broker.cli.commands.queues import queue as queue_commands
-from broker.client import TaskFilter
+from broker.client import TaskFilter, run_again
 from broker.client.tasks.retry_message import retry_id
 from broker.errors import ConfigError, NotFound
+from broker.http.messages import MessageChoice, change_messages
 from kombu_transport import safe_defaults
 from tests.kombu_transport.lifecycle.failing_chord import Orders, failures
 from tests.kombu_transport.lifecycle.support import history_of, lose_next_task
@@ -38,6 +39,7 @@ def shop(app, client, start_worker):
     return shop
 
 
+CONFIRMED = ("--no-skip-errbacks", "--yes")
 SHAPES = {  # each has two failing steps; the number is that of all steps
     "group": (3, lambda p, d, t, s: group(p(1), p(2), p(4))),
     "group of chains": (6, lambda p, d, t, s: group([p(n) | d() for n in (1, 2, 4)])),
@@ -63,7 +65,7 @@ def test_workflow_retry_runs_each_step_once_from_any_id(shop, shape):
         assert {each.task_id for each in seen.tasks} == failed
         assert (seen.sent, seen.without_message, seen.effects.warnings) == (2, 0, [])
     for shop.broken, text in (({4}, "retried 2 tasks\n"), ((), "retried 1 task"), ((), "nothing")):
-        done = shop.retry("--workflow", result.id, "--yes")
+        done = shop.retry("--workflow", result.id, *CONFIRMED)
         assert done.exit_code == 0 and done.stdout.startswith(text), done.output
         shop.drain()
     assert sum(run.state == "success" for run in shop.runs()) == steps
@@ -79,7 +81,7 @@ def test_workflow_retry_rejects_unknown_id(client):
 def assert_incomplete(shop, id, reason):
     shop.broken = set()
     for _ in range(2):  # the second call has nothing left to send
-        done = shop.retry("--workflow", id, "--yes")
+        done = shop.retry("--workflow", id, *CONFIRMED)
         assert done.exit_code == 1 and done.stdout.count(reason) == 1, done.output
         shop.drain()
     assert shop.bodies == []
@@ -162,7 +164,7 @@ def test_workflow_retry_reports_compressed_chain_in_chord(shop):
     part = shop.price.s(2).set(compression="zlib") | shop.double.s()
     result = shop.run(chord([part, shop.price.s(1)], shop.total.s()))
     shop.broken = set()
-    done = shop.retry("--workflow", result.id, "--yes")
+    done = shop.retry("--workflow", result.id, *CONFIRMED)
     shop.drain()
     assert done.exit_code == 1 and "cannot repair its chord" in done.stdout and not shop.bodies
 
@@ -223,9 +225,8 @@ def test_workflow_retry_completes_chord_under_key_prefix(app, client, start_work
 def test_retry_output_and_exit_codes_for_scripts(shop):
     id = shop.run(shop.price.s(2).on_error(shop.refund())).id
     assert shop.retry("--workflow", "", "--since", "1h", "--yes").exit_code == 2
-    assert shop.retry("--workflow", id, "--skip-errbacks", "--yes").exit_code == 1
-    assert json.loads(shop.retry(id, "--dry-run", "--json").stdout)["dry_run"]
-    assert shop.retry(id).stdout == f"{retry_id(failures(shop.client)[-1])}\n"
+    assert json.loads(shop.retry(id, *CONFIRMED, "--dry-run", "--json").stdout)["dry_run"]
+    assert shop.retry(id, *CONFIRMED).stdout == f"{retry_id(failures(shop.client)[-1])}\n"
 
 
 LINKED = {  # the steps that follow, and a workflow with the errback `e`
@@ -251,30 +252,79 @@ def test_retry_names_exactly_the_errbacks_that_ran(shop, errback):
         shop.called.clear()
         shop.run(build(shop.price.si, shop.double.s, shop.total.s, getattr(shop, errback)()))
         for _ in range(2):  # the message of a retry no longer contains its chord
-            done = shop.retry("--task-id", failures(shop.client)[0].task_id, "--yes", "--json")
+            done = shop.retry("--task-id", failures(shop.client)[0].task_id, *CONFIRMED, "--json")
             effects = json.loads(done.stdout)["effects"]
             assert (set(effects["errbacks"]), effects["unknown"]) == (shop.called, 0), shape
             assert list(effects["next_steps"]) == [f"lifecycle.{e}" for e in steps.split()], shape
             shop.drain()
 
 
-def test_retry_skips_errbacks_only_on_request(shop):
+def test_retry_skips_task_whose_errback_ran_by_default(shop):
     refunded = shop.run((shop.price.s(2) | shop.double.s()).on_error(shop.refund())).parent.id
     shop.run(shop.price.s(2).set(compression="zlib"))
     shop.run(shop.price.s(4))
     shop.broken = set()
-    named = "errbacks already ran for 1 task: refund\nsteps that follow: lifecycle.double\n"
-    for words in (["--since", "1h"], ["--workflow", refunded], [refunded], [refunded, "--force"]):
-        assert named in shop.retry(*words, "--dry-run").stdout
-    unconfirmed = shop.retry("--since", "1h").output
-    assert named + "errbacks and later steps are unknown for 1 task" in unconfirmed
-    assert shop.retry(refunded, "--skip-errbacks").exit_code == 2
-    assert shop.retry("--since", "1h", "--skip-errbacks", "--yes").stdout.startswith(
+    done = shop.retry("--since", "1h", "--yes")
+    assert done.exit_code == 1 and done.stdout.startswith(
         "retried 1 task; skipped: 1 whose errbacks ran (refund), 1 whose errbacks are unknown"
     )
+    ways = (["--since", "1h"], ["--workflow", refunded], [refunded], [refunded, "--force"])
+    for words in (*ways, ["--since", "1h", "--json"]):
+        done = shop.retry(*words, "--yes")
+        assert done.exit_code == 1 and "refund" in done.output, words
+    counts = run_again(shop.client, TaskFilter())
+    assert (counts["sent"], counts["skipped_errbacks"]) == (0, 2)
+    answer = RunAgain(since="1h").act(shop.client)
+    assert (answer.sent, answer.skipped_errbacks, answer.incomplete) == (0, 2, True)
     shop.drain()
     assert not list(shop.client.tasks.runs(TaskFilter(task="double")))
-    assert named in shop.retry(refunded).output
+
+    named = "errbacks already ran for 1 task: refund\nsteps that follow: lifecycle.double\n"
+    for words in ways:
+        assert named in shop.retry(*words, "--no-skip-errbacks", "--dry-run").stdout
+    unconfirmed = shop.retry("--since", "1h", "--no-skip-errbacks").output
+    assert named + "errbacks and later steps are unknown for 1 task" in unconfirmed
+    assert shop.retry("--since", "1h", *CONFIRMED).exit_code == 0
+    shop.drain()
+    assert len(list(shop.client.tasks.runs(TaskFilter(task="double")))) == 1
+
+
+def test_retry_exits_with_1_only_if_a_task_stays_failed(shop):
+    shop.run(chord([shop.price.s(1), shop.price.s(2)], shop.total.s()))
+    assert shop.retry("--task", "total", "--yes").exit_code == 1  # only the unsent body
+    shop.broken = set()
+    done = shop.retry("--since", "1h", "--yes", "--json")
+    assert (done.exit_code, json.loads(done.stdout)["without_message"]) == (0, 1)
+    shop.broken = {4}
+    shop.run(shop.price.s(4) | shop.double.si("x" * 70_000))
+    assert shop.retry("--since", "1h", "--dry-run").exit_code == 0
+    done = shop.retry("--since", "1h", "--yes", "--json")
+    assert (done.exit_code, json.loads(done.stdout)["incomplete"]) == (1, True)
+
+
+def test_dead_letter_whose_errback_ran_is_skipped_by_default(app, client, start_worker):
+    def command(*words):
+        return CliRunner().invoke(queue_commands, [*words, "--yes", "--url", app.conf.broker_url])
+
+    safe_defaults(app, keep_failed=True)
+    shop = Orders(app, client)
+    start_worker()
+    shop.run((shop.price.s(2) | shop.double.s()).on_error(shop.refund()))
+    other = shop.run(shop.price.s(4))
+    shop.broken = set()
+    done = command("redrive", "celery.failed")
+    assert done.exit_code == 1 and done.stdout.startswith("returned 1 message\nskipped 1 message")
+    assert "refund" in done.stdout and "--no-skip-errbacks" in done.stdout
+    assert command("move", "celery.failed", "--to", "celery").exit_code == 1
+    answer = change_messages(client, "celery.failed", MessageChoice(), verb="redrive")
+    assert (answer.done, answer.skipped_errbacks, answer.incomplete) == (0, 1, True)
+    shop.drain()
+    assert history_of(client, other.id, 2) and not list(
+        client.tasks.runs(TaskFilter(task="double"))
+    )
+    assert command("redrive", "celery.failed", "--no-skip-errbacks").exit_code == 0
+    shop.drain()
+    assert len(list(client.tasks.runs(TaskFilter(task="double")))) == 1
 
 
 def test_retry_names_errback_of_lost_task(app, client, start_worker):
@@ -295,7 +345,7 @@ def test_redrive_names_errbacks(app, client, start_worker):
     shop.run(chord([shop.price.s(1), shop.price.s(2)], shop.total.s().on_error(shop.alert())))
     for options in (["--dry-run"], [], ["--yes"]):
         words = ["redrive", "celery.failed", *options, "--url", app.conf.broker_url]
-        output = CliRunner().invoke(queue_commands, words).output
+        output = CliRunner().invoke(queue_commands, [*words, "--no-skip-errbacks"]).output
         assert "errbacks already ran for 2 tasks: refund, alert" in output
         assert "steps that follow: lifecycle.double, lifecycle.total" in output
         assert "task retry" not in output
@@ -323,7 +373,7 @@ def test_step_after_redrive_is_not_taken_for_errback_of_same_name(app, client, s
     start_worker()
     result = shop.run(shop.price.s(2).on_error(shop.refund()) | shop.refund())
     shop.broken = {"refund"}
-    words = ["redrive", "celery.failed", "--yes", "--url", app.conf.broker_url]
+    words = ["redrive", "celery.failed", *CONFIRMED, "--url", app.conf.broker_url]
     CliRunner().invoke(queue_commands, words)
     shop.drain()
     assert [each.task_id for each in shop.preview(workflow=result.id).tasks] == [result.id]
