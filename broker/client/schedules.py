@@ -156,6 +156,9 @@ class Description(msgspec.Struct, frozen=True):
     entries: list[DescribedEntry]
     left_out: int = 0
     ignores_database: bool = False  #: the application has django-celery-beat installed
+    timezone: str = ""  #: IANA name of Celery's time zone, or "" if it is unknown
+    #: CRC-32 of the names of the application's tasks, or None from a scheduler of 0.5.0
+    task_hashes: tuple[int, ...] | None = None
 
 
 def run_task_id(name: str, entry: str, run_id: str) -> str:

@@ -46,7 +46,7 @@ export function EntryButtons({ entry, open, children }) {
   >${label}…</button>`)}</span>`;
 }
 
-const BLANK = { task: "", cron: "", every: "", at: "", args: "[]", kwargs: "{}", options: "{}", timezone: "UTC", spread: 0, overlap: "merge" };
+const BLANK = { task: "", cron: "", every: "", at: "", args: "[]", kwargs: "{}", options: "{}", timezone: "", spread: 0, overlap: "merge" };
 
 /** The kinds of schedule: [option text, input label, example]. */
 const KINDS = {
@@ -115,7 +115,7 @@ function EntryForm({ vhost, initial, isNew, apps, close }) {
       ${input("task", "Task", { wide: true })}
       ${choice("Kind of schedule", kind, setKind, Object.entries(KINDS).map(([id, [text]]) => [id, text]))}
       ${input(kind, KINDS[kind][1], { example: KINDS[kind][2] })}
-      ${input("timezone", "Time zone", { example: "UTC" })}
+      ${input("timezone", "Time zone", { example: "the application's" })}
       ${input("spread", "Spread (seconds)")}
       ${input("args", "Positional arguments (JSON)", { wide: true })}
       ${input("kwargs", "Keyword arguments (JSON)", { wide: true })}

@@ -15,6 +15,7 @@ from broker.client.schedule_store import ScheduleStore, Stored
 from broker.client.schedules import Entry, EntryRecord
 from broker.errors import ConfigError
 from broker.task_model.tenants import SCOPE
+from kombu_transport.beat.descriptions import zone_name
 from kombu_transport.beat.due import from_us, to_us, to_utc
 from kombu_transport.beat.options import beat_options
 from kombu_transport.beat.timing import entry_text, next_due_us
@@ -174,10 +175,7 @@ class Schedules:
     def _zone_name(self, zone: object) -> str:
         if zone is None:
             zone = self._app.conf.timezone or self._app.timezone
-        if zone is fixed_zone.utc:
-            return "UTC"
-        name = getattr(zone, "key", None) or getattr(zone, "zone", zone)  # zoneinfo or pytz
-        if not isinstance(name, str):
+        if (name := zone_name(zone)) is None:
             raise ConfigError(f"timezone: {zone!r} has no IANA name; pass one, such as 'UTC'")
         return name
 

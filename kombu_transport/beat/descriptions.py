@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from datetime import timedelta
+from datetime import UTC, timedelta
 from itertools import pairwise
 from typing import Any, Final
 
@@ -43,6 +43,12 @@ def describe_entries(
         for entry in list(entries)[:ENTRIES_MAX]
     ]
     return Description(token, described, len(entries) - len(described))
+
+
+def zone_name(zone: object) -> str | None:
+    """Return the IANA name of a time zone, or None if it has none, like a machine's local zone."""
+    name = "UTC" if zone is UTC else getattr(zone, "key", None) or getattr(zone, "zone", zone)
+    return name if isinstance(name, str) else None
 
 
 def _every_us(schedule: Any) -> int:

@@ -28,10 +28,17 @@ from msgspec.structs import replace
 
 import kombu_transport.require_broker  # noqa: F401
 from broker.client.schedule_store import ScheduleStore
-from broker.client.schedules import DATABASE_IGNORED, Entry, EntryRecord, describe, earlier_runs
+from broker.client.schedules import (
+    DATABASE_IGNORED,
+    ENTRIES_MAX,
+    Entry,
+    EntryRecord,
+    describe,
+    earlier_runs,
+)
 from broker.errors import AccessRefused, RaftMQError, Refused, Unavailable
 from kombu_transport.beat.agenda import Agenda
-from kombu_transport.beat.descriptions import describe_entries
+from kombu_transport.beat.descriptions import describe_entries, zone_name
 from kombu_transport.beat.due import due_after, from_us, next_due, to_schedule_time, to_us, to_utc
 from kombu_transport.beat.election import DOMAIN, BeatElection, BeatState
 from kombu_transport.beat.extensions import has_django_celery_beat, overrides_is_due
@@ -47,7 +54,7 @@ from kombu_transport.beat.sender import (
     RunSender,
     missed_deadline,
 )
-from kombu_transport.beat.standby import StandbyCheck
+from kombu_transport.beat.standby import StandbyCheck, task_hashes
 from kombu_transport.beat.stored_runs import StoredRuns
 
 logger = get_logger(__name__)
@@ -83,7 +90,8 @@ class RaftMQScheduler(Scheduler):
         self.records = Records(self.options.name)
         self._queue = DueQueue(self._wakeup_time)
         self._sender = RunSender(self)
-        self._standby = StandbyCheck(self.options.name)
+        self._standby = StandbyCheck(app, self.options.name)
+        self._has_campaigned = False
         self._agenda: Agenda | None = None  #: loaded after each election
         #: entries whose custom `is_due` returned false at the estimated time -> their `poll_us`
         self._declined: dict[str, int] = {}
@@ -116,14 +124,19 @@ class RaftMQScheduler(Scheduler):
     def tick(self, *_: Any, **__: Any) -> float:
         """Send at most one due task, and return the number of seconds until the next tick.
 
-        On standby, the call returns within `STANDBY_S` seconds.
+        On standby, the call returns within `STANDBY_S` seconds. Raises `NameInUse` if the active
+        scheduler belongs to another application.
         """
         try:
-            state = self.duties.state(min(STANDBY_S, self.max_interval))
+            # The first attempt does not wait, so that another application's scheduler is rejected
+            # before it can inherit the lock.
+            patience = min(STANDBY_S, self.max_interval) if self._has_campaigned else 0
+            state = self.duties.state(patience)
+            self._has_campaigned = True
             if state is BeatState.STANDBY:
                 self._agenda = None
-                with suppress(RaftMQError):  # the election reports an outage
-                    self._standby.warn(self.duties.client, dict(self.schedule))
+                with suppress(Unavailable, Refused):  # the election reports an outage
+                    self._standby.check(self.duties.client, dict(self.schedule))
                 return 0.0
             if state is BeatState.UNSURE:
                 return PAUSE_S / 2
@@ -198,6 +211,8 @@ class RaftMQScheduler(Scheduler):
         description = replace(
             describe_entries(entries.values(), self.duties.token, polled),
             ignores_database=has_django_celery_beat(),
+            timezone=zone_name(self.app.timezone) or "",
+            task_hashes=task_hashes(self.app, entries.values())[:ENTRIES_MAX],
         )
         try:
             describe(self.duties.client.results, self.options.name, description)

@@ -51,6 +51,9 @@ def test_entry_is_created_edited_paused_run_and_deleted(
         dialog.get_by_role("alert").get_by_text("cron: '0 7 30 2 *'").wait_for()
         page.screenshot(path=pictures / "schedule-form.png")
         dialog.get_by_label("Cron expression").fill("0 7 * * *")
+        confirm(page, "Save entry")
+        dialog.get_by_role("alert").get_by_text("the time zone of 'shop' is unknown").wait_for()
+        dialog.get_by_label("Time zone").fill("UTC")
         submit("Save entry", "was saved: at 07:00 every day (UTC).")
 
         row.get_by_role("button", name="Edit…").click()

@@ -133,9 +133,12 @@ class SetEntry(Action, kw_only=True):
     ] = "{}"
     timezone: Annotated[
         str,
-        Meta(description="IANA time zone of the cron expression or time. Default: UTC."),
+        Meta(
+            description="IANA time zone of the cron expression or time. Default: the "
+            "application's Celery time zone, once its scheduler has run."
+        ),
         InCommand(metavar="ZONE"),
-    ] = "UTC"
+    ] = ""
     spread: Annotated[
         float | str,
         Meta(description="Delay all runs by a fixed time below this, derived from the name."),
@@ -152,8 +155,15 @@ class SetEntry(Action, kw_only=True):
     def act(self, client: Client) -> SetView:
         from kombu_transport.beat.timing import entry_text
 
-        target, entry = _target(client, self.app, self.name), self._entry()
+        target = _target(client, self.app, self.name)
         target.check_not_in_code("changed")
+        self.timezone = self.timezone or target.timezone
+        if not self.timezone and self._needs_timezone():
+            raise ConfigError(
+                f"the time zone of {target.application!r} is unknown, because no scheduler has "
+                "published it; pass --timezone (`timezone` over HTTP)"
+            )
+        entry = self._entry()
         is_changed = bool(target.store.set({self.name: entry}))
         is_past = is_changed and 0 < entry.at_us / 1e6 + entry.spread < time.time()
         note = "The time has passed, so the task is sent immediately." if is_past else ""
@@ -183,10 +193,14 @@ class SetEntry(Action, kw_only=True):
             _from_json("args", self.args, list),
             _from_json("kwargs", self.kwargs, dict),
             options,
-            timezone=self.timezone,
+            timezone=self.timezone or "UTC",
             spread=_seconds("spread", self.spread),
             overlap=self.overlap,
         )
+
+    def _needs_timezone(self) -> bool:
+        schedule = self._schedule()
+        return bool(self.cron) or (isinstance(schedule, datetime) and schedule.tzinfo is None)
 
     def _schedule(self) -> str | float | datetime:
         from kombu_transport.beat.spellings import parse_datetime

@@ -91,7 +91,7 @@ def create_samples(system: System) -> None:
         "POST", "/users", {"name": SAMPLE, "password": str(uuid.uuid4()), "grants": {"/": "app"}}
     )
     system.write("PUT", f"/caches/%2F/{SAMPLE}/values/{SAMPLE}", {"value": 1})
-    entry = {"app": NAME, "task": ECHO, "cron": "0 0 1 1 *"}
+    entry = {"app": NAME, "task": ECHO, "cron": "0 0 1 1 *", "timezone": "UTC"}
     system.write("PUT", f"/schedule/%2F/{SAMPLE}", entry)
 
 

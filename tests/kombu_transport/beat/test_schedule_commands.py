@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -87,6 +88,22 @@ def test_entry_is_set_shown_paused_run_and_deleted(url: str, client: Client) -> 
     }
     for verb in (("show",), ("pause",), ("run",), ("delete", "--yes")):
         assert "no schedule entry 'a/b'" in run(url, *verb, "a/b", "--app", "shop", fails=True)
+
+
+def test_set_uses_the_time_zone_of_the_application(url: str, client: Client) -> None:
+    def set_entry(*words: str, fails: bool = False) -> str:
+        return run(url, "set", "a", "t", "--app", "shop", *words, fails=fails)
+
+    for words in (("--cron", "0 7 * * *"), ("--at", "2130-01-31T08:00")):
+        assert "pass --timezone" in set_entry(*words, fails=True)
+    store = ScheduleStore(client, "shop")
+    assert store.get("a") is None
+    set_entry("--every", "1h")
+    scheduler_of(url, "shop").close()
+    assert "at 07:00 every day (Europe/Berlin)" in set_entry("--cron", "0 7 * * *")
+    set_entry("--at", "2130-01-31T08:00")
+    assert store.get("a").at_us == datetime(2130, 1, 31, 7, tzinfo=UTC).timestamp() * 1e6
+    assert "(UTC)" in set_entry("--cron", "0 7 * * *", "--timezone", "UTC")
 
 
 @pytest.mark.parametrize(

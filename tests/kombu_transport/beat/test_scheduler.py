@@ -6,7 +6,9 @@ import itertools
 import time
 import uuid
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from datetime import datetime, timedelta, timezone
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,12 +18,13 @@ from celery.schedules import crontab, schedule
 from kombu import Queue
 
 from broker.client import Client
-from broker.client.schedules import EntryRecord
+from broker.client.schedules import DescribedEntry, Description, EntryRecord
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import ConfigError, DeadlineExceeded
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.beat import scheduler as beat_module
 from kombu_transport.beat.records import Records
+from kombu_transport.beat.standby import NameInUse, is_other_application, task_hashes
 from tests.support.cluster import Cluster, eventually
 
 SOON_S = 20.0
@@ -103,6 +106,51 @@ def test_standby_warns_once_about_entries_that_the_active_scheduler_lacks(
     changed, missing = (each for each in caplog.messages if "is not sent" in each)
     assert "'nightly'" in changed and "sends nightly at 04:00 every day (UTC) instead" in changed
     assert "'extra'" in missing and "does not have it" in missing
+
+
+def test_second_application_with_default_name_is_rejected(single: Cluster) -> None:
+    def start(task: str, **options: str) -> RaftMQScheduler:
+        app = Celery(broker=url, set_as_current=False)
+        app.tasks.clear()  # the shared tasks of other tests
+        app.conf.beat_schedule = {"nightly": {"task": task, "schedule": crontab("0", "4")}}
+        app.conf.raftmq_beat = options
+        return stack.enter_context(closing(RaftMQScheduler(app=app)))
+
+    url = f"{single.url.rstrip('/')}/{uuid.uuid4().hex}"
+    with ExitStack() as stack:
+        start("shop.report").tick()
+        with pytest.raises(NameInUse):
+            start("billing.invoice").tick()
+        assert start("shop.report").tick() == 0.0
+        named = start("billing.invoice", name="billing")
+        named.tick()
+        assert named.duties.is_active()
+
+
+@pytest.mark.parametrize(
+    ("own", "active", "is_other"),
+    [  # a letter is a task, which is scheduled if it is in upper case
+        ("Abc", "Xyz", True),
+        ("Abl", "Xyl", True),  # with a library's task
+        ("A", "xy", True),
+        ("Nbc", "Abc", False),  # a deploy renames the only scheduled task
+        ("Nb", "b", False),  # a deploy adds the first entry
+        ("ANbcd", "Axyz", False),  # workers import different modules
+        ("abc", "Xyz", False),  # no entry is left unsent
+    ],
+)
+def test_other_application_is_told_from_other_version(
+    own: str, active: str, is_other: bool
+) -> None:
+    def app_of(letters: str) -> tuple[Any, list[DescribedEntry]]:
+        scheduled = ["celery.backend_cleanup", *(e.lower() for e in letters if e.isupper())]
+        tasks = [f"celery.{number}" for number in range(9)] + list(letters.lower())
+        return SimpleNamespace(tasks=tasks), [DescribedEntry(e, e, "") for e in scheduled]
+
+    app, entries = app_of(active)
+    description = Description(1, entries, task_hashes=task_hashes(app, entries))
+    assert is_other_application(*app_of(own), description) is is_other
+    assert not is_other_application(*app_of(own), Description(1, entries))  # as from 0.5.0
 
 
 def test_successor_resumes_from_last_recorded_run(app: Celery) -> None:

@@ -43,6 +43,7 @@ class Target:
         self.store = ScheduleStore(client, self.application)
         description = read_description(client, self.application)
         self.is_in_code = any(e.name == name for e in (description.entries if description else ()))
+        self.timezone = description.timezone if description else ""  #: Celery's; "" if unknown
 
     def check_not_in_code(self, verb: str) -> None:
         """Raise `PreconditionFailed` if the entry comes from `beat_schedule`."""
