@@ -7,7 +7,9 @@ import threading
 from typing import Any, Final
 
 from celery import bootsteps
+from celery.platforms import EX_FAILURE
 from celery.utils.imports import load_extension_class_names, symbol_by_name
+from celery.worker import state
 
 from kombu_transport.runtime.thread_state import renewed_connections
 
@@ -57,6 +59,7 @@ class BeatThread(bootsteps.StartStopStep):
 
     def _run(self) -> None:
         from kombu_transport.beat.presence import start_presence
+        from kombu_transport.beat.standby import NameInUse
 
         scheduler, delay = self._scheduler, 0.0
         scheduler.app.set_current()
@@ -65,6 +68,10 @@ class BeatThread(bootsteps.StartStopStep):
             try:
                 with renewed_connections(reuse=True):
                     delay = scheduler.tick()
+            except NameInUse as error:
+                logger.critical("beat: %s", error)
+                state.should_stop = EX_FAILURE
+                break
             except Exception:  # the worker must keep running tasks
                 if not self._stopping.is_set():
                     logger.exception("beat: the scheduler failed, and restarts shortly")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import uuid
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from datetime import datetime
 from types import SimpleNamespace
 
@@ -37,7 +37,7 @@ def app(single):
 
 @pytest.fixture
 def start_worker(app, single, tmp_path):
-    def start(name, pool, setting, *words):
+    def start(name, pool, setting, *words, entries=None):
         worker = Worker(
             single.url,
             tmp_path,
@@ -47,6 +47,7 @@ def start_worker(app, single, tmp_path):
             application="tests.kombu_transport.beat.beat_app",
             configuration={
                 "raftmq_beat": setting,
+                "beat_schedule": entries or {},
                 "task_default_queue": app.main,
                 "result_backend": single.url,
                 "task_ignore_result": False,
@@ -129,6 +130,17 @@ def test_each_run_is_sent_once_when_workers_are_suspended_and_killed(app, start_
         return [(each - times[0]).total_seconds() for each in times] == list(range(len(times)))
 
     eventually(is_complete, SOON_S, "one run for each second")
+
+
+def test_worker_stops_if_another_application_has_its_schedulers_name(app, start_worker):
+    app.tasks.clear()  # the shared tasks of other tests
+    app.conf.beat_schedule = {"hourly": {"task": "other.report", "schedule": 3600}}
+    own = {"hourly": {"task": "note", "schedule": 3600}}
+    with closing(RaftMQScheduler(app)) as active:
+        active.tick()
+        worker = start_worker("second", "solo", {"in_workers": True, "name": app.main}, entries=own)
+        assert worker.process.wait(SOON_S) == 1
+    assert "Give each application its own name" in worker.log()
 
 
 @pytest.mark.parametrize(
