@@ -30,8 +30,8 @@ def test_rabbitmq_definitions_are_imported_and_exported(
     with Client(url) as client:
         assert client.inspect("queues") == [] and planned["dry_run"]
     done = ask("import", RABBITMQ, "--json")
-    assert done.returncode == 0, done.stderr
     told = json.loads(done.stdout)
+    assert (done.returncode, told["failed"]) == (1, []) and told["left_out"]
     assert told["changes"] == planned["changes"] and len(told["changes"]) == 10
     assert set(told["passwords"]) == {"watcher", "shop"}
     with Client(url.removesuffix("/") + "%2Fshop") as client:

@@ -296,7 +296,7 @@ def test_dry_run_reports_same_outcome_as_real_run(
     origin, dead = dead_letters(client, 2)
     client.delete_queue(origin)
     for word in ("--dry-run", "--yes"):
-        said = raftmq(calm_cluster, "queue", "redrive", dead, word)
+        said = raftmq(calm_cluster, "queue", "redrive", dead, word, code=int(word == "--yes"))
         assert (said["matched"], said["done"], list(said["skipped"].values())) == (2, 0, [2])
 
 
@@ -327,7 +327,7 @@ def test_redrive_returns_dead_letters_to_source_queue_at_given_rate(
     eventually(lambda: len(client.browse(origin).messages) == 12, LIMIT_S, "all of them back")
     assert client.browse(dead).messages == []
     client.publish(b"no dead letter", routing_key=dead)
-    left = raftmq(calm_cluster, "queue", "redrive", dead, "--yes", text=True)
+    left = raftmq(calm_cluster, "queue", "redrive", dead, "--yes", code=1, text=True)
     assert "skipped 1 message" in left
     done = raftmq(calm_cluster, "queue", "redrive", dead, "--to", origin, "--yes")
     assert done["done"] == 1
@@ -530,7 +530,14 @@ def test_http_deletes_moves_revokes_and_purges_messages(
     assert (status, told["done"]) == (200, 1)
     eventually(lambda: len(client.browse(other).messages) == 1, LIMIT_S, "the moved message")
     status, told = http(node, "/tasks/revoke", {"task_ids": ids[1:3], "dry_run": True})
-    assert told == {"removed": 2, "marked": 0, "dry_run": True, "unfinished": ids[1:3]}
+    assert told == {
+        "removed": 2,
+        "marked": 0,
+        "dry_run": True,
+        "unfinished": ids[1:3],
+        "not_found": [],
+        "incomplete": False,
+    }
     status, told = http(node, "/tasks/revoke", {"task_ids": ids[1:3]})
     assert (status, told["removed"]) == (200, 2)
     status, told = http(node, f"{path}/purge", {})

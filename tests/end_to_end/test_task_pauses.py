@@ -183,8 +183,9 @@ def test_paused_calls_can_be_moved_and_are_not_run_by_requeue(cluster, shop):
     run(cluster, "task pause confirm")
     id = shop.send(CONFIRM, expires=3600)
     wait_until(cluster, {(CONFIRM, "paused"): 1})
-    requeued = run(cluster, "queue requeue celery --state scheduled --yes")
-    assert "requeued 0 messages" in requeued and "skipped 1 message" in requeued
+    words = ["queue", "requeue", "celery", "--state", "scheduled", "--yes", "--url", cluster.url]
+    requeued = CliRunner().invoke(cli, words)
+    assert requeued.exit_code == 1 and "requeued 0 messages\nskipped 1 message" in requeued.stdout
     wait_until(cluster, {(CONFIRM, "paused"): 1})
     run(cluster, "queue create elsewhere")
     run(cluster, "queue move celery --state scheduled --to elsewhere --yes")

@@ -160,6 +160,7 @@ KEYS = {
         *("sent", "already", "succeeded", "without_message", "without_queue", "lost", "names"),
         *("not_kept", "tasks", "since_ms", "until_ms", "dry_run", "unverified", "gap"),
         *("effects", "skipped_errbacks", "skipped_effects", "skipped_names", "skipped_lost"),
+        "incomplete",
     },
     "deploy mark v1": {"name", "at_ms"},
     "deploy list": {"name", "at_ms", "vhost", "note"},
@@ -307,7 +308,10 @@ class Cluster:
         return SimpleNamespace(delete=lambda key: True, get=lambda key: None)
 
     def inspect(self, what: str, **filters: str) -> Any:
-        return msgspec.to_builtins([SEEN[what]])
+        return [] if what == "bindings" else msgspec.to_builtins([SEEN[what]])
+
+    def trace_tasks(self, ids: Iterable[str]) -> dict[str, list[Found]]:
+        return {id: [Found("q", 7, "ready")] for id in ids}  # "gone" only awaits its final state
 
     def find_tasks(self, ids: Iterable[str]) -> dict[str, list[Found]]:
         return {id: [] if id == "gone" else [Found("q", 7, "ready")] for id in ids}
