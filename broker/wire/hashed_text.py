@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
-from functools import lru_cache
+from functools import lru_cache, partial
 from hashlib import blake2s
 from typing import Final
 
@@ -32,9 +32,10 @@ CACHED_WORDS_MAX: Final = 4096
 # The text is lowercase, so uppercase letters are free to mark places in the skeleton.
 _WORD: Final = "W"
 _SYMBOL: Final = "S"
+_IDEOGRAPH: Final = "I"  #: also an escape, which likewise can be a part of an address
 _GENERATED_EDGE: Final = "G"
-_UNKNOWN: Final = {_WORD: "\u0294", _SYMBOL: "\ufffc"}
-"""A letter and a symbol that stand for the tokens that a search does not know."""
+_UNKNOWN: Final = {_WORD: "\u0294", _SYMBOL: "\ufffc", _IDEOGRAPH: "\u3007"}
+"""The characters that stand for the tokens that a search does not know."""
 _CONTEXT: Final = ("2b", "d", "l", "o", "\u2019")
 """The tokens by which `Phrase` recognizes that an address is the end of a longer one."""
 
@@ -48,7 +49,8 @@ _TOKENS: Final = re.compile(
 _GENERATED_WORDS: Final = re.compile(
     rf"(?<!{LETTER})(?<![%\\])((?:{GENERATED.pattern}){LETTER}*)(?!{LETTER}|[%\\])"
 )
-_MARKS: Final = re.compile(f"([{_WORD}{_SYMBOL}])")
+_MAY_BE_GENERATED: Final = re.compile(r"-[0-9a-f]{2,4}-")
+_MARKS: Final = re.compile(f"([{_WORD}{_SYMBOL}{_IDEOGRAPH}])")
 
 
 class HashedText(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -67,13 +69,18 @@ decode_hashed_text: Final = msgspec.msgpack.Decoder(HashedText).decode
 
 def _split(text: str) -> tuple[str, list[str]]:
     """Return the skeleton and the tokens of a lowercase text."""
-    if text.isascii() and "%" not in text and "\\" not in text and text.isprintable():
+    if (
+        text.isascii()
+        and "%" not in text
+        and "\\" not in text
+        and text.replace("\n", "").isprintable()
+    ):
         parts = _ASCII_WORDS.split(text)
         return _WORD.join(parts[::2]), parts[1::2]
     parts = _TOKENS.split(text)
     symbols, words = parts[1::3], parts[2::3]
     tokens = [symbol or word for symbol, word in zip(symbols, words, strict=True)]
-    parts[1::3] = [_SYMBOL if symbol else _WORD for symbol in symbols]
+    parts[1::3] = [(_IDEOGRAPH if s.isalnum() else _SYMBOL) if s else _WORD for s in symbols]
     del parts[2::3]
     return "".join(parts), tokens
 
@@ -87,12 +94,12 @@ class TextHasher:
 
     def __init__(self, seed: bytes) -> None:
         self._salt = salt = blake2s(seed, digest_size=SALT_BYTES).digest()
-        self._hash = lru_cache(CACHED_WORDS_MAX)(lambda token: _hash(salt, token))
+        self._hash = lru_cache(CACHED_WORDS_MAX)(partial(_hash, salt))
 
     def encode(self, text: str) -> bytes:
         """Return the encoded `HashedText` of a text."""
         text = text.lower()
-        pieces = _GENERATED_WORDS.split(text) if text.count("-") > 1 else [text]
+        pieces = _GENERATED_WORDS.split(text) if _MAY_BE_GENERATED.search(text) else [text]
         skeletons: list[str] = []
         hashes: list[bytes] = []
         for piece in pieces:

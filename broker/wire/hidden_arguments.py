@@ -31,63 +31,61 @@ REPEATED_WORD_BYTES_MIN: Final = 4
 """Length from which a hidden word is also masked in the message of a retry."""
 
 _UUID: Final = r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}"
-_IDENTIFIER: Final = rf"(?:-?[0-9]{{1,9}}|'{_UUID}'|UUID\('{_UUID}'\)|'\*\*\*')"
-_ONLY_IDENTIFIERS: Final = re.compile(rf"(?:[(\[](?:{_IDENTIFIER}(?:, ?|(?=[)\]])))*+[)\]])?")
-_VISIBLE: Final = re.compile(rf"{_IDENTIFIER}|\.\.\.")
-_KEYWORD: Final = re.compile(r"'[^\W\d]\w{0,63}'")
-_STRING: Final = r"""'(?:[^'\\]++|\\'?+)*+'|"(?:[^"\\]++|\\"?+)*+\""""
-"""Celery does not escape backslashes, so a string that ends with one seems to continue."""
-_PIECES: Final = re.compile(
-    rf"""([][(){{}},: ]+)|((?:{_STRING}|UUID\('{_UUID}'\)|[-+.\w]++)(?=[]),:}}]|\Z))"""
+_IDENTIFIER: Final = rf"(?:-?[0-9]{{1,9}}|'{_UUID}'|UUID\('{_UUID}'\)|{re.escape(MASKED)}|\.\.\.)"
+_KEY: Final = r"'[^\W\d]\w{0,63}+'(?=:)"
+_ONLY_IDENTIFIERS: Final = re.compile(
+    rf"(?:[(\[](?:{_IDENTIFIER}(?:, ?|(?=[)\]])))*+[)\]] ?)?"
+    rf"(?:{{(?:{_KEY}: {_IDENTIFIER}(?:, |(?=}})))*+}})?"
 )
-"""Matches punctuation, or a value that has no parts."""
-_NESTING: Final = re.compile(rf"""(?:{_STRING})(?![\w'"])|[][(){{}}<>,'"]""")
+_ESCAPE: Final = r"""\\(?!['"][]),:}])['"]?+"""
+"""Celery does not escape backslashes, so a quote before punctuation may be the end of a string."""
+_STRING: Final = rf"""(?:'(?:[^'\\]++|{_ESCAPE})*+'|"(?:[^"\\]++|{_ESCAPE})*+")(?![\w'"])"""
+
+
+def _brackets(depth: int) -> str:
+    """Return a pattern for balanced brackets, such as those of `date(1980, 1, 2)`."""
+    inner = f"|{_brackets(depth - 1)}" if depth > 1 else ""
+    return rf"""[(\[{{<](?:[^][(){{}}<>'"]++|{_STRING}{inner})*+[])}}>]"""
+
+
+_END: Final = r"(?=[]),:}])"
+_VISIBLE_RUNS: Final = re.compile(
+    rf"((?:[][(){{}},: ]++|{_IDENTIFIER}{_END}|{_KEY})*+)"
+    rf"(?:(?:[-+.\w]++|{_STRING}|{_brackets(4)})++{_END}|.+(?=.)|\Z)",
+    re.DOTALL,
+)
+"""Captures the visible text before each hidden value. The text must end with punctuation."""
+_BRACES: Final = re.compile(r"([{}])")
+_KEYS: Final = re.compile(_KEY)
 _CHUNK: Final = re.compile(r"\S+")
 
 
-def identifiers_only(arguments: str, parent_id: str = "") -> str:
+def identifiers_only(arguments: str) -> str:
     """Mask every value but the identifiers in the `repr` of a call's args and kwargs.
 
     The `repr` may be truncated or custom. If the end of a value is uncertain, the rest is masked.
-    `parent_id` counts as an identifier in any form, because an errback is recognized by it.
     """
-    if _ONLY_IDENTIFIERS.fullmatch(arguments) or arguments == NOT_KEPT:
-        return arguments
     if not arguments.startswith(("(", "[", "{")):
-        return MASKED
-    parts: list[str] = []
-    at, depth, parent = 0, 0, f"'{parent_id}'" if parent_id else None
-    while at < len(arguments):
-        found = _PIECES.match(arguments, at)
-        if found is None:
-            parts.append(MASKED)
-            at = _end_of_object(arguments, at)
-            continue
-        piece, at = found[0], found.end()
-        if found.lastindex == 1:
-            depth += sum(map(piece.count, "([{")) - sum(map(piece.count, ")]}"))
-        elif depth == 1 and arguments.startswith(":", at) and _KEYWORD.fullmatch(piece):
-            pass
-        elif not (piece == parent or _VISIBLE.fullmatch(piece)):
-            piece = MASKED
-        parts.append(piece)
+        return arguments and MASKED
+    if arguments == NOT_KEPT:
+        return arguments
+    shown = MASKED.join(_VISIBLE_RUNS.findall(f"{arguments},")[:-1])[:-1]
+    return _without_nested_keys(shown) if "':" in shown else shown
+
+
+def _without_nested_keys(shown: str) -> str:
+    """Mask the keys of every dictionary but the kwargs, because they may be data."""
+    parts = _BRACES.split(shown)
+    parts[0] = _KEYS.sub(MASKED, parts[0])
+    in_kwargs: list[bool] = []
+    for at in range(1, len(parts), 2):
+        if parts[at] == "{":
+            in_kwargs.append(parts[at - 1].endswith((") ", "] ")) or (at == 1 and not parts[0]))
+        else:
+            del in_kwargs[-1:]
+        if in_kwargs != [True]:
+            parts[at + 1] = _KEYS.sub(MASKED, parts[at + 1])
     return "".join(parts)
-
-
-def _end_of_object(text: str, start: int) -> int:
-    """Return the index after a value such as `date(1980, 1, 2)`, or the length if uncertain."""
-    depth = 0
-    for found in _NESTING.finditer(text, start):
-        token = found[0]
-        if token in ("'", '"'):
-            break
-        if token in ("(", "[", "{", "<"):
-            depth += 1
-        elif token in (")", "]", "}", ">") and depth:
-            depth -= 1
-        elif token in (")", "]", "}", ",") and not depth:
-            return found.start()
-    return len(text)
 
 
 def may_hide(end: TaskEnd) -> bool:
@@ -103,7 +101,10 @@ def hide_arguments(end: TaskEnd, shown_chars: int, hasher: TextHasher) -> TaskEn
     """
     cut = max(0, len(end.arguments) - shown_chars)
     private, label = end.arguments[:cut], end.arguments[cut:]
-    shown = identifiers_only(private, end.parent_id)
+    shown = identifiers_only(private)
+    if end.group_id and private.startswith(parent := f"'{end.parent_id}'", 1):
+        # An errback is recognized by this ID, which need not be a UUID.
+        shown = shown.replace(MASKED, parent, 1) if shown.startswith(MASKED, 1) else shown
     if shown == private:
         return end
     message = end.message

@@ -41,7 +41,7 @@ class Card:
         ((date(1980, 1, 2), Card(4000, "O'Ann (1, 2)"), 7), "('***', '***', 7)"),
         (([1, "a"], {"ann": 2}, {3}), "([1, '***'], {'***': 2}, {3})"),
         (("it's, 1, 2", 'say "3", 4', 7), "('***', '***', 7)"),
-        (("C:\\", "a, 1234, b", 7), "('***'"),
+        (("C:\\", ", 1234, b", 7), "('***'"),
         (("x" * 2000, 7), "('***', ...)"),
     ],
 )
@@ -56,6 +56,9 @@ def test_only_identifiers_stay_visible(args, shown):
         ("{'ann@example.org': 1}", "{'***': 1}"),
         ("(1, 'cut off, 2, 3…", "(1, '***'"),
         ("(1, 40000566…", "(1, '***'"),
+        ("(<Order: Ann (1, 2)>, 3)", "('***', 3)"),
+        ("(A(b=B(c=[{'d': (1, 2)}])), 3)", "('***'"),
+        ("[{'ann': {'bob': 1}, 'eve': 2}]", "[{'***': {'***': 1}, '***': 2}]"),
         ("code 482913", "'***'"),
         ("(not kept)", "(not kept)"),
         ("", ""),
@@ -83,7 +86,8 @@ def test_masks_do_not_make_message_too_long():
 
 
 def test_errback_of_custom_id_is_recognized():
-    end = TaskEnd("t", "i", EndState.SUCCESS, arguments="('order-7', 'ann')", parent_id="order-7")
+    sent = {"parent_id": "order-7", "group_id": "group"}
+    end = TaskEnd("t", "i", EndState.SUCCESS, arguments="('order-7', 'ann')", **sent)
     shown = hide_arguments(end, 0, HASHER).arguments
     assert shown == "('order-7', '***')" and is_errback_call("order-7", "group", shown)
 
@@ -129,7 +133,7 @@ def test_erasure_matches_hashed_text_like_plain_text(parts, start, length, form,
 def test_search_finds_every_word_and_skeleton_has_none(parts, form):
     text = form(joined(parts))
     hashed = decode_hashed_text(HASHER.encode(text))
-    assert hashed.skeleton.isascii() and set(filter(str.isalnum, hashed.skeleton)) <= set("WSG")
+    assert hashed.skeleton.isascii() and set(filter(str.isalnum, hashed.skeleton)) <= set("WSIG")
     for word in words_of(text):
         search = HashedSearch([word.decode()])
         assert search.may_be_in(hashed.salt, hashed.hashes.__contains__)
