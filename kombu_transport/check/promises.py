@@ -114,16 +114,16 @@ def _check_deploys(app: Any, options: Options) -> Iterator[str]:
 
 
 def _check_triage(app: Any, options: Options) -> Iterator[str]:
-    if not options.keep_arguments:
-        yield f"{_assign_option(app.conf, 'keep_arguments', True)}  # can store personal data"
+    if options.keep_arguments is False:
+        yield f"{_assign_option(app.conf, 'keep_arguments', None)}  # can store personal data"
     for task in own_tasks(app):
         if getattr(task, "keep_arguments", None) is False:
-            yield _override(task, "keep_arguments")
+            yield _override(task, "keep_arguments", None)
 
 
-def _override(task: Any, option: str) -> str:
+def _override(task: Any, option: str, value: object = True) -> str:
     where = "task_annotations" if is_annotated(task, option) else "the options"
-    return f"{option}=True  # in {where} of task {excerpt(task.name, SUBJECT_CHARS_MAX)!r}"
+    return f"{option}={value}  # in {where} of task {excerpt(task.name, SUBJECT_CHARS_MAX)!r}"
 
 
 def _spell(conf: Any, setting: str) -> str:

@@ -89,9 +89,10 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     secret_names: tuple[str, ...] = SECRET_NAMES
     """Arguments and dictionary keys whose names contain one of these as whole words are masked."""
 
-    keep_arguments: bool = True
-    """Whether the task history keeps arguments, error messages and the messages of failed tasks. A
-    task's `keep_arguments` attribute takes precedence.
+    keep_arguments: bool | None = None
+    """True shows the arguments of every run in the task history, and None only those of failed
+    runs. False keeps no arguments, error messages or messages of failed tasks. A task's
+    `keep_arguments` attribute takes precedence.
     """
 
     connection_name: str = ""
@@ -233,6 +234,7 @@ def limits_reconnecting(options: Mapping[str, Any] | None) -> bool:
 
 
 def _validate_option(name: str, kind: Any, value: Any, *, may_be_zero: bool) -> Any:
+    kind = bool if kind == bool | None else kind  # None has been skipped as unset
     is_duration = kind is float
     if is_duration and isinstance(value, timedelta):
         value = value.total_seconds()

@@ -121,9 +121,8 @@ def app_policy(app: Any) -> ArgumentPolicy:
     """Return the policy for tasks that an application has not registered."""
     found: ArgumentPolicy | None = vars(app).get(_CACHED)
     if found is None:
-        options = parse(given := app.conf.broker_transport_options)
-        keeps = None if (given or {}).get("keep_arguments") is None else options.keep_arguments
-        found = ArgumentPolicy(SecretNames(options.secret_names), keeps)
+        options = parse(app.conf.broker_transport_options)
+        found = ArgumentPolicy(SecretNames(options.secret_names), options.keep_arguments)
         vars(app)[_CACHED] = found
     return found
 

@@ -90,7 +90,7 @@ def test_failed_task_page_shows_runs_traceback_and_parents(open_page: Open, shop
     assert page.locator(".axis .ran").count() == 2
     assert page.get_by_text('raise KeyError("currency")').first.is_visible()
     page.get_by_role("list", name="Stages").get_by_role("link").first.click()
-    page.get_by_role("table", name="Child tasks").get_by_text("('o', 0)").wait_for()
+    page.get_by_role("table", name="Child tasks").get_by_text("('***', 0)").wait_for()
 
 
 def test_schedule_shows_results_and_overdue_entries(open_page: Open, shop: Shop) -> None:
