@@ -3,7 +3,7 @@
 - `EndsSort` adds newly removed tasks to the history, and keeps those whose result may be awaited.
 - `EndsWake` delivers merged calls to workers once the call that they were merged into has left the
   queue.
-- `EndsForget` discards tasks that no worker has finalized for a day.
+- `EndsForget` discards the tasks of a deleted queue, if no worker has finalized them for a day.
 
 Each shard has at most one of these commands pending, and a node proposes at most one per tick.
 Purging a million tasks therefore takes a small share of the node's time for several minutes. See
@@ -30,6 +30,7 @@ from broker.wire.queues import (
     BEAT_DUE,
     BEAT_REQUESTED,
     DEAD_LETTER,
+    OPERATOR_QUEUES,
     Ending,
     MessageState,
     removal_reason,
@@ -44,9 +45,9 @@ READ_MAX: Final = 4 << 20
 EXAMINED_MAX: Final = 1000
 """Maximum number of deduplicated (merged) calls that the leader checks per shard in one tick."""
 RETENTION_MS: Final = 24 * HOUR_MS
-"""How long a removed task waits for a worker to finalize it before it is discarded.
+"""How long a removed task waits to be finalized if its queue is deleted or is not for workers.
 
-This matches Celery's default result expiry.
+Nothing else could erase such a task. In other queues, it waits as long as a ready task would.
 """
 _NO_CALLBACKS: Final = b'{"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'
 """Suffix of a task's JSON body if the task has no callbacks, chain or chord."""
@@ -157,6 +158,8 @@ class FinalizationProposer:
     ) -> c.EndsForget | None:
         now_ms = self._cluster.unix_ms
         has_queue = self._cluster.topology.queue_named(*name) is not None
+        if has_queue and name[1] not in OPERATOR_QUEUES:
+            return None
         oldest_ms = pending.oldest_ms(has_queue=has_queue)
         if oldest_ms is None or oldest_ms > now_ms - RETENTION_MS:
             return None

@@ -7,7 +7,7 @@ through these fields of `PendingFinalizations`:
 1. `unsorted`: The task has not been classified yet. `EndsSort` records it in the history, and
    discards it unless its result may be awaited.
 2. `following`: A merged call waits here until `EndsWake`. Other tasks skip this step.
-3. `waiting`: The task waits for a worker. `EndsForget` discards it if it waits too long.
+3. `waiting`: The task waits for a worker. `EndsForget` discards it if none can come.
 4. `out`: The task is in flight to a worker, whose acknowledgement removes it. A merged call that
    has no result yet is requeued and returns to `following`.
 

@@ -211,13 +211,21 @@ def test_revoked_member_is_finalized_even_if_it_was_in_flight_or_parked() -> Non
     assert shop.bodies() == 0
 
 
+def test_removed_task_is_finalized_by_a_worker_that_comes_after_a_month() -> None:
+    shop = RemovalCluster()
+    shop.send("a")
+    shop.ask(p.PurgeQueue, "q")
+    shop.cluster.advance_clock(30 * 24 * HOUR_MS)
+    assert shop.got(shop.consumer()) == [("a", Ending.PURGED, WHO)]
+
+
 def test_pending_finalizations_are_limited_in_number_and_age(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(machine, "WAITING_MAX", 2)
     shop = RemovalCluster()
     shop.send("a", "b", "c")
-    shop.ask(p.PurgeQueue, "q")
+    shop.ask(p.DeleteQueue, "q")
     assert len(shop.history()) == 3 and shop.bodies() == 2
     shop.cluster.advance_clock(end_sorting.RETENTION_MS - HOUR_MS)
     assert shop.bodies() == 2
