@@ -34,6 +34,7 @@ from broker.wire.erasure import ErasureOperation
 from broker.wire.erasure import FindErasable as FindErasable
 from broker.wire.key_runs import CountKeyRuns as CountKeyRuns
 from broker.wire.keys import *
+from broker.wire.live_tasks import ScanChords as ScanChords
 from broker.wire.live_tasks import ScanTasks as ScanTasks
 from broker.wire.locks import *
 from broker.wire.metadata import *
@@ -83,7 +84,7 @@ class ProtocolError(ValueError):
     """The data is not a valid frame in this protocol version."""
 
 
-_OnTasks: TypeAlias = ScanTasks | TaskOperation | ErasureOperation | CountKeyRuns
+_OnTasks: TypeAlias = ScanTasks | ScanChords | TaskOperation | ErasureOperation | CountKeyRuns
 _OnQueues: TypeAlias = QueueOperation | KeyOperation | SetAsideOperation | _OnTasks
 _OnOtherData: TypeAlias = ResultOperation | LocksOperation | CacheOperation
 ServiceOperation: TypeAlias = _OnQueues | ReadQueueHistory | _OnOtherData

@@ -246,6 +246,11 @@ FEATURES: Final = (
         patches=("celery.canvas:chord.run",),
     ),
     Feature(
+        "errbacks of nested chords",
+        "A chord's errback may also be called for a chord in its header.",
+        patches=("celery.canvas:chord.link_error",),
+    ),
+    Feature(
         "chords with Redis as result backend",
         "A chord may never run its body after a part has crashed.",
         patches=("celery.backends.redis:RedisBackend.on_chord_part_return",),

@@ -20,3 +20,10 @@ PREFIXED: Final = "-prefixed"
 """Follows a repair chord's plain key in an empty marker: the chord has a `global_keyprefix`."""
 OFFER: Final = "-offer-"
 """Separates a repair chord's key from the ID of the part that a successful retry replaces."""
+WATCH_KEY: Final = "chord-watch-"
+"""Starts the key of a chord's watch; see `kombu_transport.results.chord_watch`."""
+LEADS_TO: Final = "raftmq_chords"
+"""The property with the group IDs of the chords that wait for a task's later steps.
+
+Nodes cannot find them in the body, which may be pickled, compressed or encrypted.
+"""

@@ -73,6 +73,19 @@ def tasks_of_chain(chain: object) -> Iterator[Any]:
         yield from tasks_in(step)
 
 
+def chords_after(links: dict[str, Any]) -> list[str]:
+    """Return the group IDs of the chords that have a part among a task's later steps."""
+    groups: dict[str, None] = {}
+    left = [*_as_list(links.get("chain")), links.get("chord")]
+    while left:
+        _, options, parts, _ = parse_signature(left.pop())
+        left += (*parts, *_as_list(options.get("chain")))
+        if options.get("chord") and (group := str(options.get("group_id"))) not in groups:
+            groups[group] = None
+            left.append(options["chord"])
+    return list(groups)
+
+
 def _steps_of(chain: object) -> Sequence[Any]:
     return chain[::-1] if isinstance(chain, list | tuple) else ()  # Celery stores them in reverse
 

@@ -18,6 +18,8 @@ from broker.wire.tasks import ROOTS_MAX
 
 SCAN: Final = "scan-tasks"
 """The name under which a `ScanQuestion` is sent."""
+SCAN_CHORDS: Final = "scan-chords"
+"""The same for a `ChordsQuestion`."""
 ROWS_MAX: Final = 1000
 """Maximum number of tasks in one reply."""
 ON_WORKERS_MAX: Final = 10_000
@@ -118,3 +120,28 @@ class ScanStep(msgspec.Struct, array_like=True):
 
     found: ScannedTasks
     positions: list[tuple[int, int, int]] = []  #: the cursor after each row
+
+
+class ScanChords(ClientOperation, frozen=True, tag=222):
+    """List the chords that a batch of a shard's tasks lead to. Reply: a `ScannedChords`."""
+
+    shard: int = 1
+    after: Annotated[int, Meta(ge=0)] = 0  #: from the previous response, like `span`
+    span: Annotated[int, Meta(ge=0)] = 0
+
+
+class ChordsQuestion(msgspec.Struct, frozen=True, array_like=True):
+    """The query for `ScanChords`."""
+
+    vhost: str
+    after: int
+    span: int
+
+
+class ScannedChords(msgspec.Struct, frozen=True, array_like=True):
+    """The result of one step. A complete scan can be continued, to read newer messages."""
+
+    groups: list[str]  #: the IDs of the chords' headers, and of other groups
+    after: int  #: the message ID up to which the shard has been read
+    span: int  #: an estimate of the range of IDs that the next step can cover
+    is_complete: bool

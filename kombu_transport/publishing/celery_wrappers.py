@@ -11,7 +11,7 @@ from functools import wraps
 from typing import Any, Final
 
 from kombu_transport.patching import Patch
-from kombu_transport.publishing.chord_sends import identifying_send
+from kombu_transport.publishing.chord_sends import identifying_send, marking_inherited
 from kombu_transport.publishing.sending import sending_once
 from kombu_transport.runtime.scope_context import applying_in_scope
 from kombu_transport.runtime.which_broker import is_raftmq_app
@@ -55,6 +55,8 @@ def redacting_arguments(as_task_v2: Callable[..., Any], _: object) -> Callable[.
             task, headers = self.app._tasks.get(name), message.headers
             if str(headers["task"]).startswith("celery."):
                 _name_mapped_task(headers, message.body[1])
+            if message.body[2]["chain"] or message.body[2]["chord"]:
+                _name_chords(message.properties, message.body[2])
             if redact(self.app, task, headers, *message.body[:2]) and message.sent_event:
                 message.sent_event.update(args=headers["argsrepr"], kwargs=headers["kwargsrepr"])
         return message
@@ -67,6 +69,14 @@ def _name_mapped_task(headers: dict[str, Any], kwargs: object) -> None:
 
     if name := mapped_calls(headers["task"], kwargs)[0]:
         headers[MAPPED] = name
+
+
+def _name_chords(properties: dict[str, Any], links: dict[str, Any]) -> None:
+    from broker.task_model.chord_keys import LEADS_TO
+    from broker.task_model.workflows import chords_after
+
+    if groups := chords_after(links):
+        properties[LEADS_TO] = groups
 
 
 def _redaction_for(app: Any) -> Callable[..., bool] | None:
@@ -123,6 +133,11 @@ FIRST_APP_PATCHES: Final = (
         "celery.canvas:chord.run",
         identifying_send,
         "Workers must tell a chord that a rerun repeats from one that is sent again on purpose.",
+    ),
+    Patch(
+        "celery.canvas:chord.link_error",
+        marking_inherited,
+        "An inner chord must call its own errbacks, but leave those of the outer one to it.",
     ),
     Patch(
         "celery.app.amqp:AMQP.as_task_v2",

@@ -12,9 +12,12 @@ import logging
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any, Final
 from uuid import uuid4
+
+from kombu.utils.functional import maybe_list
 
 from kombu_transport.publishing.steps import NOTE_PREFIX, NOTE_S, Steps, current_steps
 from kombu_transport.runtime.which_broker import is_raftmq_app
@@ -24,6 +27,13 @@ logger = logging.getLogger(__name__)
 SEND_ID: Final = "raftmq_chord_send"
 IS_POLLED: Final = "raftmq_chord_is_polled"
 """Options of a chord's body. The second is its group ID if `celery.chord_unlock` finishes it."""
+WATCHED: Final = "w"
+"""Starts the ID of a send that gives the chord a watch; see `results.chord_watch`."""
+IS_INHERITED: Final = "raftmq_of_outer_chord"
+"""Option of an errback that Celery has copied from an enclosing chord."""
+
+_INNER_CHORDS: Final = ContextVar("raftmq_inner_chords", default=frozenset[int]())
+"""The identities of the chords in the header of the chord that is being given an errback."""
 
 
 def identifying_send(run: Callable[..., Any], _: object) -> Callable[..., Any]:
@@ -37,12 +47,37 @@ def identifying_send(run: Callable[..., Any], _: object) -> Callable[..., Any]:
                 for inherited in (options, self.options, body.options):
                     inherited.pop(name, None)
             steps = current_steps()
-            body.options[SEND_ID] = uuid4().hex if steps is None else steps.draw()
+            body.options[SEND_ID] = WATCHED + (uuid4().hex if steps is None else steps.draw())
             backend = Overriding(app.backend, apply_chord=partial(_prepare_once, app))
             options["app"] = Overriding(app, backend=backend)
         return run(self, header, body, *args, **options)
 
     return run_identified
+
+
+def marking_inherited(link_error: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap `chord.link_error`, which calls itself for each chord in the header."""
+
+    @wraps(link_error)
+    def link_and_mark(self: Any, /, errback: Any, *args: Any, **options: Any) -> Any:
+        if id(self) in _INNER_CHORDS.get() and _uses_raftmq(self.app):
+            if errback not in (self.body.options.get("link_error") or ()):  # else it is its own
+                errback = errback.clone(**{IS_INHERITED: True})
+        elif isinstance(links := getattr(self.body, "options", {}).get("link_error"), list):
+            links[:] = [each for each in links if inherited_from(each) != errback]  # now its own
+        token = _INNER_CHORDS.set(frozenset(map(id, maybe_list(self.tasks) or ())))
+        try:
+            return link_error(self, errback, *args, **options)
+        finally:
+            _INNER_CHORDS.reset(token)
+
+    return link_and_mark
+
+
+def inherited_from(errback: Any) -> dict[str, Any] | None:
+    """Return the errback of the outermost chord of which this one is a copy, if it is one."""
+    options = dict(errback.get("options") or ())
+    return {**errback, "options": options} if options.pop(IS_INHERITED, False) else None
 
 
 def _uses_raftmq(app: Any) -> bool:

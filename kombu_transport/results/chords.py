@@ -10,6 +10,8 @@ counts once and only one worker sends the body. If that worker crashes before `c
 is released when its session expires. The task is then redelivered, and the next worker gets the
 claim. The queue drops the body if it has been sent before. A worker that was only cut off has lost
 the claim without knowing, and the chord may have ended by the time that it reads the parts.
+
+If RaftMQ is the broker too, an open chord does not expire; see `chord_watch.py`.
 """
 
 from __future__ import annotations
@@ -17,8 +19,9 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
-from functools import partial
+from functools import cached_property, partial
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -41,16 +44,20 @@ from broker.task_model.links import REPAIRS_PART
 from broker.task_model.workflows import tasks_in
 from broker.wire.queues import DEATHS
 from kombu_transport import errors
+from kombu_transport import url as urls
 from kombu_transport.config.options import BEYOND_GRACE_S
 from kombu_transport.publishing.retries import is_temporary
 from kombu_transport.publishing.steps import current_steps
+from kombu_transport.results.abandoned_chords import ChordSweep
 from kombu_transport.results.chord_repair import KEEP_S, ChordRepair, end_unless_claimed
+from kombu_transport.results.chord_watch import ChordWatch, is_watched
 from kombu_transport.results.consumer import leaf_results
 from kombu_transport.results.states import StoredState
 from kombu_transport.results.unconfirmed import GOES_AHEAD, UnconfirmedWrites
 from kombu_transport.runtime.retry_policy import SpaceWait
 from kombu_transport.runtime.shutdown import is_draining
 from kombu_transport.runtime.thread_state import as_current_task
+from kombu_transport.runtime.which_broker import has_raftmq_transport
 from kombu_transport.worker.canvas.follow_ups import send_follow_up
 from kombu_transport.worker.outcome.soft_limits import ignoring_soft_limit
 from kombu_transport.worker.outcome.unsent_steps import (
@@ -107,6 +114,7 @@ class ChordMixin:
         get_key_for_group: Callable[[Any], str]
         get_key_for_task: Callable[..., str]
         prepare_expires: Callable[..., float | None]
+        meta_from_decoded: Callable[[Any], Any]
         settle: Callable[[], None]
         unconfirmed: UnconfirmedWrites
 
@@ -116,11 +124,33 @@ class ChordMixin:
 
         def _keep_session(self) -> None: ...
 
+    # --- expiry ---------------------------------------------------------------------------
+
+    @cached_property
+    def broker_vhost(self) -> str | None:
+        """The virtual host of the application's tasks, or None with another broker."""
+        with suppress(Exception), self.app.connection_for_read() as connection:  # any transport's
+            if has_raftmq_transport(connection):
+                return urls.address_of(connection).vhost
+        return None
+
+    @property
+    def sweep_period(self) -> float:
+        """Seconds between two searches for abandoned chords, or 0 if chords never expire."""
+        return self._chord_ttl() / 2
+
+    def sweep_chords(self) -> None:
+        ChordSweep(self).run_if_due()
+
+    def _open_ttl(self) -> float:
+        """Return the time to live of a chord that this process sends."""
+        return self._chord_ttl() if self.broker_vhost is None else 0
+
     # --- chord size -----------------------------------------------------------------------
 
     def set_chord_size(self, group_id: Any, chord_size: int) -> None:
         """Store the number of header tasks, which is known once Celery has created them all."""
-        key, ttl = self.get_key_for_chord(group_id), self._chord_ttl()
+        key, ttl = self.get_key_for_chord(group_id), self._open_ttl()
         if (steps := current_steps()) is not None and group_id in steps.repeated_chords:
             progress = self._while_sending(key, methodcaller("chord_progress", key))
             if progress is not None and progress.size:  # or this would restart or claim the chord
@@ -139,8 +169,12 @@ class ChordMixin:
         self._restart_if_ended(group_id)
         # Save a header that contains groups, because the body must receive nested lists. Skip
         # generator headers, because iterating over one would create all of its tasks now.
+        header = None
         if type(parts) in (list, tuple) and any(isinstance(part, GroupResult) for part in parts):
-            self._save_group(group_id, self.app.GroupResult(group_id, parts))
+            self._save_group(group_id, header := self.app.GroupResult(group_id, parts))
+        if is_watched(body):
+            watch = ChordWatch(self, self.get_key_for_chord(group_id))
+            watch.store(body, header, self._chord_ttl())
 
     _apply_chord_incr = apply_chord  # the name Celery calls if `implements_incr` is set
 
@@ -156,7 +190,7 @@ class ChordMixin:
             ChordRepair(self, group_id).cancel()
             self._while_sending(key, lambda results: results.delete(key + _ABORTED))
             self._while_sending(
-                key, lambda results: results.chord_start(key, None, self._chord_ttl())
+                key, lambda results: results.chord_start(key, None, self._open_ttl())
             )
 
     def _end_if_abandoned(self, key: str, progress: Any) -> bool:
@@ -186,15 +220,15 @@ class ChordMixin:
         task_id, group_id, index = request.id, request.group, request.group_index
         self._keep_session()
         part = f"{task_id}:{index}"  # a header can contain the same task id twice
-        key, ttl = self.get_key_for_chord(group_id), self._chord_ttl()
-        value = self.encode([{KEY_FIELD: key}, task_id, state, self.encode_result(result, state)])
-        data: bytes = str_to_bytes(value)
+        key = self.get_key_for_chord(group_id)
+        ttl = 0 if is_watched(request.chord) else self._chord_ttl()
+        data = self.encode_part(key, task_id, state, result)
 
         def report_part(results: Any) -> Any:
             return results.chord_part(key, part, data, index=index, ttl=ttl)
 
         def go_on(progress: Any) -> None:
-            self._end_chord(progress, report_part, group_id, key, request.chord)
+            self._end_chord(progress, report_part, group_id, key, request.chord, part)
 
         def on_refusal(error: BackendStoreError) -> None:
             logger.error(
@@ -258,6 +292,11 @@ class ChordMixin:
             go_on=on_counted,
         )
 
+    def encode_part(self, key: str, task_id: Any, state: str, result: Any) -> bytes:
+        value = self.encode([{KEY_FIELD: key}, task_id, state, self.encode_result(result, state)])
+        data: bytes = str_to_bytes(value)
+        return data
+
     def _note_progress(self, group_id: Any, progress: Any) -> None:
         is_far = (progress.size or 0) - progress.count > LAST_PARTS
         self._far_from_end = (group_id, time.monotonic() + FAR_FROM_END_S) if is_far else (None, 0)
@@ -285,7 +324,12 @@ class ChordMixin:
         except ChordError as error:  # Celery reads the traceback from the stack
             with body_steps(key, body, None):
                 self.chord_error_from_stack(maybe_signature(body, app=self.app), error)
+        self._release_watch(key, body, "")
         self.ensured(lambda results: results.chord_end(key))
+
+    def _release_watch(self, key: str, body: Any, part: str) -> None:
+        if is_watched(body):
+            ChordWatch(self, key).release(body, key, part, self._chord_ttl())
 
     def repair_if_retried(self, request: Any, result: Any) -> None:
         """Repair a failed chord if this successful task is an operator's retry of a failed part."""
@@ -331,9 +375,15 @@ class ChordMixin:
             repair.withdraw([part_id])
 
     def _end_chord(
-        self, progress: Any, report_part: Callable[[Any], Any], group_id: Any, key: str, body: Any
+        self,
+        progress: Any,
+        report_part: Callable[[Any], Any],
+        group_id: Any,
+        key: str,
+        body: Any,
+        part: str = "",
     ) -> None:
-        """Finish the chord if this worker holds the claim.
+        """Finish the chord if this worker holds the claim. `part` is empty for a repair chord.
 
         The worker can also take over the claim from a worker that has crashed. Outages extend that
         worker's session without limit, and no other task would send the body, so this never returns
@@ -355,9 +405,10 @@ class ChordMixin:
             _check_may_end(key)
             task = self.app.current_task
             with body_steps(key, body, task.request if task else None):
-                self._finish(group_id, key, maybe_signature(body, app=self.app), progress.count)
+                body = maybe_signature(body, app=self.app)
+                self._finish(group_id, key, body, progress.count, part)
 
-    def _finish(self, group_id: Any, key: str, body: Any, count: int) -> None:
+    def _finish(self, group_id: Any, key: str, body: Any, count: int, part: str) -> None:
         gaps: list[str] = []
         try:
             values = self._header_values(group_id, key, body, count, gaps)
@@ -380,6 +431,8 @@ class ChordMixin:
                     _raise_if_part_can_return(error)
                 logger.exception("chord %r: cannot send its body", group_id)
                 self._fail_unless_ended(key, body, f"Callback error: {error!r}")
+        if part:
+            self._release_watch(key, body, part)
         # If the process is killed before this point, the claim expires with its session.
         end_unless_claimed(self, key)
         if gaps:
@@ -399,8 +452,7 @@ class ChordMixin:
 
         If the chord is repairable, the ids of its failed parts are appended to `gaps`.
         """
-        group_key = self.get_key_for_group(group_id)
-        saved = self.ensured(lambda results: results.get(group_key))
+        saved = self._saved_header(group_id, key, body)
         if saved is None:
             parts = self.ensured(lambda results: results.chord_values(key))
             if len(parts) < count:
@@ -410,8 +462,8 @@ class ChordMixin:
             except ChordError:
                 parts = self._prepare_repair(group_id, body, parts, gaps)
             return [self._unpacked(part) for part in parts]
-        header = result_from_tuple(self.decode(saved)["result"], self.app)
-        self._read_members(header)
+        header = result_from_tuple(saved, self.app)
+        self._read_members(header, key)
         with allow_join_result():
             joined: list[Any] = header.join_native(
                 timeout=self.app.conf.result_chord_join_timeout,
@@ -420,18 +472,34 @@ class ChordMixin:
             )
             return joined
 
-    def _read_members(self, header: Any) -> None:
+    def _saved_header(self, group_id: Any, key: str, body: Any) -> Any:
+        """Return a header that contains groups as a tuple. Its saved group may have expired."""
+        if is_watched(body) and (stored := ChordWatch(self, key).read()):
+            return stored[0].header
+        saved = self.ensured(methodcaller("get", self.get_key_for_group(group_id)))
+        return None if saved is None else self.decode(saved)["result"]
+
+    def _read_members(self, header: Any, key: str) -> None:
         """Read and cache the stored results of a header's tasks.
 
         The join then only waits for missing results. Otherwise its fixed timeout would have to
         cover reading all of them, and each member of a nested group would take a round trip.
+        A result that has expired is taken from the chord's part.
         """
+        missing: dict[str, list[Any]] = {}
         for members in chunked(leaf_results(header), KEYS_PER_OPERATION):
             keys = [self.get_key_for_task(member.id) for member in members]
             values = self.ensured(methodcaller("get_many", keys))
             for member, value in zip(members, values, strict=True):
                 if value is not None:
                     member._maybe_set_cache(StoredState(member.id, value).decode_with(self))
+                else:
+                    missing.setdefault(str(member.id), []).append(member)
+        for part in self.ensured(methodcaller("chord_values", key)) if missing else ():
+            _, task_id, state, value = self.decode(part)
+            for member in missing.get(str(task_id), ()):
+                meta = {"task_id": task_id, "status": state, "result": value, "traceback": None}
+                member._maybe_set_cache(self.meta_from_decoded(meta))
 
     def _prepare_repair(
         self, group_id: Any, body: Any, parts: list[bytes], gaps: list[str]

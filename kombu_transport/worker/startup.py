@@ -24,6 +24,7 @@ from kombu_transport.runtime.shutdown import is_stopping, note_stop_signal
 from kombu_transport.runtime.task_threads import note_pool, note_pool_process
 from kombu_transport.runtime.which_broker import has_raftmq_transport, is_raftmq_app
 from kombu_transport.worker.bootsteps.beat_thread import BeatThread
+from kombu_transport.worker.bootsteps.chord_thread import ChordThread
 from kombu_transport.worker.bootsteps.gossip_pacing import pace_heartbeats
 from kombu_transport.worker.bootsteps.outbox_thread import OutboxThread
 from kombu_transport.worker.bootsteps.start_order import PresentSteps
@@ -51,7 +52,7 @@ def add_bootsteps(worker: Any) -> None:
     steps.add(ExtendWorker)
     if not any(isinstance(step, type) and issubclass(step, Report) for step in steps):
         steps.add(Report)
-    worker.app.steps["worker"].update((BeatThread, OutboxThread))
+    worker.app.steps["worker"].update((BeatThread, ChordThread, OutboxThread))
     ExtendWorker.requires = PresentSteps(worker, ExtendWorker._follows)
     Report.requires = PresentSteps(worker, Report.follows)
 

@@ -28,7 +28,7 @@ from broker.services.queues.message_routes import (
 )
 from broker.services.queues.places import QueueLocator
 from broker.services.queues.set_aside.routes import DeclineLog, decline_command, plan_pause
-from broker.services.queues.task_list.routes import plan_scan
+from broker.services.queues.task_list.routes import plan_chord_scan, plan_scan
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire import queues as wire
@@ -101,6 +101,8 @@ class QueueRoutes:
                 return self._declare(caller, operation)
             case p.ScanTasks():
                 return plan_scan(self._cluster, caller, operation)
+            case p.ScanChords():
+                return plan_chord_scan(self._cluster, caller, operation)
             case p.FindTasks():
                 return self._messages.find(caller, operation)
             case p.RevokeTasks():

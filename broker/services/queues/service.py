@@ -69,6 +69,7 @@ class QueueService(Service):
         p.DeclareQueue,
         p.DeleteQueue,
         p.ScanTasks,
+        p.ScanChords,
         p.ReadQueueHistory,
     )
     delayed = (c.Settle,)

@@ -28,6 +28,7 @@ from broker.services.queues.dead_letters import MOVED
 from broker.services.queues.fairness.views import keys_view
 from broker.services.queues.machine import QueueMachine
 from broker.services.queues.task_keys import INDEX_STEP, UNINDEXED_MAX
+from broker.services.queues.task_list.chords import scan_chords
 from broker.services.queues.task_list.retry_index import RetryIndex
 from broker.services.queues.task_list.scan import TaskScan
 from broker.services.queues.timeline import timeline_of
@@ -38,7 +39,7 @@ from broker.wire import queues as wire
 from broker.wire.base import convert_struct
 from broker.wire.commands import Enqueue, command_id, decode
 from broker.wire.keys import KEY, KEYS, KeysQuestion, KeysView
-from broker.wire.live_tasks import SCAN, ScanQuestion, ScanStep
+from broker.wire.live_tasks import SCAN, SCAN_CHORDS, ChordsQuestion, ScanQuestion, ScanStep
 from broker.wire.queues import DEATHS
 from broker.wire.unique import HELD_MS
 
@@ -86,6 +87,8 @@ class QueueViews:
         questions.register(wire.COUNT, wire.CountQuestion, self.count)
         questions.register(KEYS, KeysQuestion, self.keys, WEIGHT_PER_ITERATION)
         questions.register(SCAN, ScanQuestion, self.scan, WEIGHT_PER_ITERATION)
+        chords = partial(scan_chords, self._cluster)
+        questions.register(SCAN_CHORDS, ChordsQuestion, chords, WEIGHT_PER_ITERATION)
 
     def browse(self, view: View, question: wire.BrowseQuestion) -> wire.PageView:
         """Return a page of a queue's messages."""

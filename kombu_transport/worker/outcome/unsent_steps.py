@@ -29,6 +29,7 @@ from broker.task_model.headers import build_run_record
 from broker.task_model.workflows import own_tasks, tasks_in, tasks_of_chain
 from broker.wire.redaction import redact, without_part_error
 from broker.wire.task_ends import CHORD_ERROR, MESSAGE_MAX, EndState, truncate_text
+from kombu_transport.publishing.chord_sends import inherited_from
 from kombu_transport.runtime.client import borrow_client
 from kombu_transport.runtime.which_broker import is_raftmq_app
 from kombu_transport.worker.outcome.facts import Abilities
@@ -215,11 +216,11 @@ def failing_whole_body(fail_chord: Callable[..., Any], _: object) -> Callable[..
 
 
 def _own_errbacks(body: Mapping[str, Any]) -> list[Any]:
-    """Return a chord body's errbacks, excluding those that an enclosing chord will call."""
+    """Return a chord body's errbacks, excluding the copies that an enclosing chord will call."""
     enclosing = (task["options"].get("chord") for task in tasks_in(body))
     outer = next(filter(None, enclosing), None)
-    inherited = [] if outer is None else _errbacks_of(outer)
-    return [errback for errback in _errbacks_of(body) if errback not in inherited]
+    later = [] if outer is None else [inherited_from(e) or e for e in _errbacks_of(outer)]
+    return [errback for errback in _errbacks_of(body) if inherited_from(errback) not in later]
 
 
 def _errbacks_of(signature: Mapping[str, Any]) -> list[Any]:

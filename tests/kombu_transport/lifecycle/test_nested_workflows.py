@@ -15,7 +15,18 @@ from tests.support.cluster import eventually
 pytestmark = pytest.mark.slow
 
 
-def test_errback_of_enclosing_chord_runs_once(app, start_worker):
+@pytest.mark.parametrize(
+    "linked",
+    [
+        "outer",
+        "outer outer",
+        "inner outer",
+        "outer inner",
+        "body outer",
+        "inner middle outer",
+    ],
+)
+def test_errback_runs_once_for_each_chord_that_it_was_linked_to(app, start_worker, linked):
     shop, calls = Shop(app), []
 
     def note(request, error, traceback):
@@ -24,11 +35,16 @@ def test_errback_of_enclosing_chord_runs_once(app, start_worker):
     errback = app.task(note, name="lifecycle.note", shared=False)
     start_worker()
     inner = chord([shop.price.s(1), shop.price.s(2)], shop.total.s())
-    outer = chord([shop.price.s(3), inner], shop.total.s())
-    outer.link_error(errback.s())
+    middle = chord([shop.price.s(3), inner], shop.total.s())
+    outer = chord([shop.price.s(3), middle], shop.total.s())
+    middle, inner = outer.tasks[1], outer.tasks[1].tasks[1]  # a header consists of copies
+    places = {"inner": inner, "body": inner.body, "middle": middle, "outer": outer}
+    for name in linked.split():
+        places[name].link_error(errback.s())
     result = outer()
     eventually(app.AsyncResult(result.id).ready, WAIT_S, "the outer body")
-    assert calls == [result.id]
+    assert len(calls) == len(set(calls)) == len(set(linked.split()))
+    assert calls[-1] == result.id
 
 
 def test_each_group_member_skipped_after_failure_counts_as_one_chord_part(

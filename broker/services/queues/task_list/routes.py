@@ -1,4 +1,4 @@
-"""Validates `ScanTasks`, sends it to the shards, and merges their responses."""
+"""Validates the scans for tasks and chords, sends them to the shards, and merges the responses."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from broker.errors import Code
 from broker.wire import live_tasks as wire
 from broker.wire import plans
 from broker.wire.base import Replied, convert_struct
+from broker.wire.features import Release
 from broker.wire.live_tasks import CURSOR_WIDTH, ScannedTasks, ScanStep, ScanTasks, Stage
 from broker.wire.task_ends import MESSAGE_MAX, NAME_MAX
 
@@ -44,6 +45,17 @@ def plan_scan(cluster: Cluster, caller: plans.Caller, operation: ScanTasks) -> p
     ]
     # NOT_FOUND means that a shard has moved to another node, so the client retries.
     return plans.Gather(queries, join, lambda code, text: code == Code.NOT_FOUND)
+
+
+def plan_chord_scan(
+    cluster: Cluster, caller: plans.Caller, operation: wire.ScanChords
+) -> plans.Query:
+    if why := cluster.lacks(Release.V0_6):
+        raise plans.OperationRefused(Code.PRECONDITION_FAILED, why)
+    bounds = ("shard", 1, cluster.config.shards - 1), ("after", 0, 1 << 62), ("span", 0, 1 << 62)
+    plans.reject_if(plans.range_error(operation, bounds))
+    question = convert_struct(wire.ChordsQuestion, operation, caller)
+    return plans.make_query(operation.shard, wire.SCAN_CHORDS, question)
 
 
 def _cursors(after: tuple[int, ...], shards: range) -> Cursors:

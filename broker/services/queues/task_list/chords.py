@@ -1,0 +1,72 @@
+"""One step of a scan for the chords that a shard's unfinished tasks lead to.
+
+Messages are read in the order of their IDs, whatever their state, so none can change its state to
+escape the scan. A task's successor is published before the task's own message is removed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgspec
+
+from broker.core.cluster.cluster import Cluster
+from broker.core.sessions.queries import View
+from broker.services.queues.machine import QueueMachine
+from broker.task_model.chord_keys import LEADS_TO
+from broker.wire.commands import last_id
+from broker.wire.live_tasks import ChordsQuestion, ScannedChords
+from broker.wire.queues import FAILED_TASKS
+
+STEP_MESSAGES: Final = 400
+STEP_BYTES: Final = 1 << 20
+"""Limits of one step: the messages read, and their approximate size."""
+
+
+class _Properties(msgspec.Struct):
+    chords: list[str] = msgspec.field(default_factory=list, name=LEADS_TO)
+
+
+class _Headers(msgspec.Struct):
+    group: Any = None
+
+
+class _Content(msgspec.Struct, array_like=True):
+    properties: _Properties
+    headers: _Headers
+
+
+_decode: Final = msgspec.msgpack.Decoder(_Content).decode
+
+
+def scan_chords(cluster: Cluster, view: View, question: ChordsQuestion) -> ScannedChords:
+    """Read the next batch of messages. Removed and failed tasks are not unfinished."""
+    machine, end = view.machine[QueueMachine], last_id(view.machine.applied)
+    low, span = question.after + 1, min(question.span or end, end)
+    while span and machine.count_between(low, low + span) > STEP_MESSAGES:
+        span //= 2
+    high = min(low + span, end)
+    groups: set[str] = set()
+    removed, size = machine.removed_between(low, high), 0
+    for id in machine.ids_between(low, high):
+        if size > STEP_BYTES:
+            high, span = id - 1, span // 2
+            break
+        if id not in removed:
+            message = view.message(id)
+            size += len(message.payload)
+            queues = filter(None, map(cluster.topology.queue_by_id, message.queues))
+            if any(each.vhost == question.vhost and each.name != FAILED_TASKS for each in queues):
+                groups.update(_groups_of(message.payload))
+    return ScannedChords(list(groups), high, 2 * span + 1, high == end)
+
+
+def _groups_of(payload: bytes) -> Iterator[str]:
+    try:
+        content = _decode(payload)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, TypeError, OverflowError):
+        return
+    yield from content.properties.chords
+    if isinstance(content.headers.group, str):
+        yield content.headers.group
