@@ -42,7 +42,7 @@ from broker.wire.expected_errors import without_expected
 from broker.wire.features import NEWEST, Release
 from broker.wire.key_runs import CountKeyRuns
 from broker.wire.keys import HoldKey, ListKeys, PurgeKey, SetKey
-from broker.wire.live_tasks import ScanTasks
+from broker.wire.live_tasks import ScanChords, ScanTasks
 from broker.wire.locks import VerifyLock
 from broker.wire.metadata import ResumeDelivery
 from broker.wire.mutes import MuteOperation, required_release
@@ -65,6 +65,7 @@ _REQUIRED_FEATURE: Final[Mapping[type, int]] = {
     **dict.fromkeys(get_args(MuteOperation), Release.V0_3),
     **dict.fromkeys((ResumeDelivery, *BACKUP_CHANGES), Release.V0_4),
     DismissTasks: Release.V0_5,
+    ScanChords: Release.V0_6,
     **dict.fromkeys((CountOldResults, PurgeResults), Release.V0_6),
 }
 """The feature level that a node needs in order to decode each type of operation."""

@@ -11,7 +11,9 @@ from celery import Celery, chain, chord, group
 from celery.exceptions import ChordError, Ignore
 
 from broker import protocol as p
+from broker.client.session.core import _REQUIRED_FEATURE
 from broker.task_model.chord_keys import CHORD_KEY
+from broker.wire.features import NEWEST
 from broker.wire.results import ListChords
 from kombu_transport.results.abandoned_chords import ChordSweep
 from tests.kombu_transport.lifecycle.support import WAIT_S, define, echo
@@ -171,6 +173,16 @@ def test_chord_of_another_virtual_host_is_left_to_its_workers(site, url):
         result = chord([other.signature("a")], other.signature("b"), app=other)()
         site.sweep(3)
         assert not site.client.results.chord_progress(CHORD_KEY + result.parent.id).ended
+
+
+def test_chord_stays_open_while_the_cluster_cannot_scan(site, app, monkeypatch):
+    monkeypatch.setitem(_REQUIRED_FEATURE, p.ScanChords, _REQUIRED_FEATURE[p.ScanChords] + NEWEST)
+    site.send("a", site.echo())
+    site.client.purge_queue("celery")
+    for _ in range(3):
+        (sweep := ChordSweep(app.backend)).run_if_due()
+        assert site.client.results.delete(sweep._turn_key)
+    assert len(site.open_keys()) == 1 and site.ends == {}
 
 
 def test_count_of_a_part_that_outlived_its_chord_is_deleted(site, app):
