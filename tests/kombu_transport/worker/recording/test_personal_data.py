@@ -211,7 +211,7 @@ def test_other_worker_masks_lost_task(
 def test_task_overrides_application_option(
     app: Celery, client: Client, single: Cluster, tmp_path: Path
 ) -> None:
-    options = {"keep_arguments": False}
+    options = {"keep_arguments": False, "unknown_task_wait": 0}
     with worker_of(single, tmp_path, "strict", "solo", broker_transport_options=options):
         kept = app.send_task("public", ("visible",), queue="strict").id
         others = [app.send_task(name, (SECRET, ""), queue="strict").id for name in ("login", "no")]
