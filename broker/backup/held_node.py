@@ -182,9 +182,7 @@ class HeldNode:
                 shards=charter.shards,
                 replication_factor=cluster.replication_factor or charter.replication_factor,
             )
-            restore_data_directory(
-                config, charter.cluster, backup, cluster, self._check_running, paused=True
-            )
+            restore_data_directory(config, charter.cluster, backup, cluster, self._check_running)
         (self._path / files.BACKUP).unlink()
         sync_directory(self._path / files.WORK)
         sync_directory(self._path)

@@ -54,26 +54,23 @@ def restore_data_directory(
     backup: Backup,
     cluster: RestoredCluster,
     say: Callable[[str], None],
-    *,
-    paused: bool = False,
 ) -> None:
     """Populate the data directory from a backup.
 
-    With `paused`, the cluster delivers nothing until `raftmq cluster resume`. All nodes with the
-    same `id` must get the same backup and the same value of `paused`.
+    The cluster delivers nothing until `raftmq cluster resume`, because the backup can have tasks
+    that have finished since. All nodes with the same `id` must get the same backup.
 
     Raises:
         ConfigError: If the directory already contains a node's data, or pausing would finalize a
             held upgrade.
         StoreError: If the store cannot be opened or written.
     """
-    if paused:
-        if config.hold_upgrades and load_machine(cluster, TOPOLOGY).features < PAUSE_LEVEL:
-            raise ConfigError(
-                "the data is from an earlier version, and a cluster that starts paused cannot be "
-                "rolled back to it: remove --hold-upgrades (RAFTMQ_HOLD_UPGRADES)"
-            )
-        cluster = pause_cluster(cluster, backup.end.until_ms)
+    if config.hold_upgrades and load_machine(cluster, TOPOLOGY).features < PAUSE_LEVEL:
+        raise ConfigError(
+            "the data is from an earlier version, and a cluster that starts paused cannot be "
+            "rolled back to it: remove --hold-upgrades (RAFTMQ_HOLD_UPGRADES)"
+        )
+    cluster = pause_cluster(cluster, backup.end.until_ms)
     path = Path(config.data_dir)
     path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
     lock = take_lock(path)

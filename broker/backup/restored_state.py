@@ -73,7 +73,6 @@ class RestoredCluster(NamedTuple):
     is_secured: bool  #: whether clients must log in
     had_webhooks: bool = False  #: the backup has a webhook or heartbeat URL, which is not restored
     replication_factor: int = 0  #: as last set by `raftmq cluster replicas`; 0: never
-    is_paused: bool = False  #: delivery waits for `raftmq cluster resume`
 
 
 @dataclass(slots=True)
@@ -117,8 +116,7 @@ def rebuild_cluster(backup: Backup, *, keeps_webhooks: bool = False) -> Restored
     ]
     metadata = replays[TOPOLOGY].machine[MetadataMachine]
     factor = metadata.members.factors[-1] if metadata.members.factors else 0
-    is_paused = metadata.topology.restore_pause is not None
-    return RestoredCluster(shards, metadata.access.on, any(metadata.webhooks), factor, is_paused)
+    return RestoredCluster(shards, metadata.access.on, any(metadata.webhooks), factor)
 
 
 def load_machine(cluster: RestoredCluster, number: int) -> ShardMachine:
@@ -147,7 +145,7 @@ def pause_cluster(cluster: RestoredCluster, backup_ms: int) -> RestoredCluster:
                 # The queue's own index can be ahead of shard 0, and would then outrank the resume.
                 queue.configure(with_restore_pause(queue.settings), 0)
         shards.append(dataclasses.replace(shard, state=machine.snapshot()))
-    return cluster._replace(shards=shards, is_paused=True)
+    return cluster._replace(shards=shards)
 
 
 def _replay(backup: Backup, end: ShardEnd, config: Config) -> ReplayedShard:

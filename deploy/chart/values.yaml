@@ -59,11 +59,10 @@ backup:
   every: ""
 
 # Creates a new one-node release from a backup file on this claim. Clear both in the next upgrade.
+# The cluster delivers nothing until `raftmq cluster resume`.
 restore:
   claim: ""
   file: ""
-  # Delivers nothing until `raftmq cluster resume`.
-  paused: false
 
 # Allows an upgrade while pods are down. A pod then gets the new values only when you delete it,
 # and changes to `users` and `replicationFactor` wait until this is false again.

@@ -15,7 +15,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from broker.cli.node.compact import compact
+from broker.client import Client
 from broker.server.joining import stored_owner
+from broker.wire.metadata import ResumeDelivery
 from raftlog.record import group_key, pack_txn_id, seal
 from raftlog.store.store import Identity, LmdbStore
 from tests.support.cluster import Cluster, ClusterNode
@@ -24,20 +26,27 @@ from tests.support.commands import raftmq
 DISK_OF_ONE_BYTES = 64 << 20
 
 
-def restored(file: Path, directory: Path, nodes: int, *flags: str) -> Cluster:
-    """Return a new cluster restored from a backup file, not yet started."""
+def restored(file: Path, directory: Path, nodes: int) -> Cluster:
+    """Return a new cluster restored from a backup file, not yet started or resumed."""
     cluster = Cluster(directory, nodes, shards=4)
     more: list[str] = []
     for node in cluster.nodes:
         words = cluster.arguments(node)
         options = words[words.index("node") + 1 :]
         (leftover := node.data_dir / "queue-history").mkdir(parents=True)  # of another cluster
-        done = raftmq("restore", file, *options, *flags, *more, cwd=file.parent, timeout_s=60.0)
+        done = raftmq("restore", file, *options, *more, cwd=file.parent, timeout_s=60.0)
         assert done.returncode == 0, done.stderr
         assert not leftover.exists()
         if nodes > 1 and not more:
             more = ["--cluster-id", done.stdout.split()[-1]]
     return cluster
+
+
+def resume(cluster: Cluster) -> None:
+    """Wait for a restored cluster, and resume its delivery."""
+    cluster.wait_ready()
+    with Client(cluster.url, timeout=30.0) as client:
+        client.call(ResumeDelivery, None)
 
 
 def small(disk: Path, size: int) -> Iterator[Path]:

@@ -14,7 +14,7 @@ from celery import Celery
 
 from broker.client import Client
 from kombu_transport import schedules
-from tests.end_to_end.disks import restored
+from tests.end_to_end.disks import restored, resume
 from tests.end_to_end.traffic import Publisher, receive
 from tests.support.cluster import Cluster, ClusterNode, eventually, python_environment
 from tests.support.commands import raftmq
@@ -90,7 +90,7 @@ def test_cluster_is_restored_from_backup_and_from_last_surviving_disk(tmp_path: 
             old.terminate(node)
 
     with restored(file, tmp_path / "one", 1) as one:
-        one.wait_ready()
+        resume(one)
         assert_same(one, before)
         live = sorted(number for number, _ in receive(one.url, "live", sure))
         assert live == [*range(len(live))] and sure <= len(live) <= confirmed + 1
@@ -109,7 +109,7 @@ def test_cluster_is_restored_from_backup_and_from_last_surviving_disk(tmp_path: 
     assert started.returncode == 1 and "must not be restarted" in started.stderr
 
     with restored(left, tmp_path / "three", 3) as three:
-        three.wait_ready()
+        resume(three)
         assert_same(three, before)
         record = decisions(three.node("n2"))["restore cluster"]
         assert "may be lost" in record["what"]["losses"]

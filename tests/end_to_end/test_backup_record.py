@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from broker.cli import cli
 from tests.end_to_end.backup_warning import CHECK, expect_warning, run
-from tests.end_to_end.disks import restored
+from tests.end_to_end.disks import restored, resume
 from tests.end_to_end.http_calls import ADMIN, ask, basic, client_of
 from tests.support.certificates import Authority, secured_by
 from tests.support.cluster import Cluster, eventually
@@ -90,6 +90,7 @@ def test_warning_survives_failover_and_restart_but_not_a_restore(tmp_path):
         unrecorded = back_up(old, file, "--every=1d", "--copy-command", kill)
         assert unrecorded.returncode == 0 and "was not recorded" in unrecorded.stderr
     with restored(file, tmp_path / "new", 1) as new:
+        resume(new)
         new.wait_settled()
         expect_warning(new, "")
         assert "the last backup was at" in run(new, "doctor")

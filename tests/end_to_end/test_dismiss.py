@@ -76,7 +76,7 @@ def test_dismissed_tasks_trigger_nothing(tmp_path, backend, release):
         before, parts = runs(tmp_path), [charge.id, reserve.parent.id]
         finished = [steps.parent.id, long.parent.id, *parts]
 
-        new = stack.enter_context(restored(file, tmp_path / "new", 1, "--paused"))
+        new = stack.enter_context(restored(file, tmp_path / "new", 1))
         new.wait_ready()
         stack.enter_context(worker(new, redis or new.url, tmp_path, code, "celery,long,later"))
         listed = json.loads(run(new, "task list --state queued --json"))["tasks"]

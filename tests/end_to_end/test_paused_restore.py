@@ -64,7 +64,7 @@ def test_operator_revokes_finished_task_and_resumes(tmp_path: Path) -> None:
     assert "Queued: 2 messages. Overdue: 0 scheduled messages and 2 schedule entries." in report
     assert "late-stored" in report and "late-code" in report
 
-    with restored(file, tmp_path / "new", 3, "--paused") as new:
+    with restored(file, tmp_path / "new", 3) as new:
         new.wait_ready()
         with Shop(new.url, tmp_path) as shop, shop.worker():
             eventually(lambda: shop.app.control.ping(limit=1), 30.0, "the worker's reply")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.celery_load import celery_load
-from tests.end_to_end.disks import restored
+from tests.end_to_end.disks import restored, resume
 from tests.end_to_end.members import wait_ended, wait_settled
 from tests.end_to_end.rebuilds import (
     FAULTS,
@@ -44,7 +44,7 @@ def assert_recoverable(cluster: Cluster, node: ClusterNode) -> None:
     done = raftmq(*words, cwd=cluster.directory, timeout_s=READY_S)
     assert done.returncode == 0, done.stderr
     with restored(file, cluster.directory / "recovered", 1) as recovered:
-        recovered.wait_ready()
+        resume(recovered)
         assert_each_once(receive(recovered.url, "kept", COUNT), COUNT)
 
 

@@ -10,7 +10,7 @@ import pytest
 from raftlog.store.environment import DATA_FILE
 from raftlog.store.journal import JOURNAL_FILE
 from tests.end_to_end.celery_load import BACKLOG_MARK, celery_load
-from tests.end_to_end.disks import flip_a_bit, restored, small
+from tests.end_to_end.disks import flip_a_bit, restored, resume, small
 from tests.end_to_end.members import add, wait_settled
 from tests.end_to_end.rebuilds import (
     FAULTS,
@@ -88,7 +88,7 @@ def test_nodes_of_a_restored_cluster_are_rebuilt(tmp_path: Path) -> None:
         publish(old.url, "kept", range(50))
         assert raftmq("backup", file, "--url", old.url, cwd=tmp_path).returncode == 0
     with restored(file, tmp_path / "new", 3) as cluster:
-        cluster.wait_ready()
+        resume(cluster)
         with celery_load(cluster.url, tmp_path) as load:
             fail_in_turn(cluster, FAULTS, load)
         assert_each_once(receive(cluster.url, "kept", 50), 50)

@@ -21,7 +21,7 @@ from broker.core.shard.opening import new_machine
 from broker.server.services import MACHINES
 from broker.services.queues.machine import QueueMachine
 from kombu_transport import schedules
-from tests.end_to_end.disks import open_store
+from tests.end_to_end.disks import open_store, resume
 from tests.support.archives import open_archive
 from tests.support.cluster import Cluster, eventually
 from tests.support.commands import raftmq
@@ -68,6 +68,13 @@ def cluster_from(name: str, folder: Path) -> Cluster:
     return cluster
 
 
+def wait_delivering(cluster: Cluster, name: str) -> None:
+    if name in DIRECTORIES:
+        cluster.wait_ready()
+    else:
+        resume(cluster)
+
+
 @pytest.fixture(
     scope="module", params=[*oldest_and_latest(DIRECTORIES), *oldest_and_latest(BACKUPS)]
 )
@@ -76,7 +83,7 @@ def client(
 ) -> Iterator[Client]:
     """Yield a client of a current node that was started on the old data."""
     with cluster_from(request.param, tmp_path_factory.mktemp("cluster")) as cluster:
-        cluster.wait_ready()
+        wait_delivering(cluster, request.param)
         with Client(cluster.url) as client:
             yield client
 
@@ -105,7 +112,7 @@ def bodies(client: Client, queue: str) -> list[bytes]:
 def test_archived_backup_is_restored_paused(name: str, tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, nodes=1, shards=3)
     words = cluster.arguments(cluster.nodes[0])
-    restore = ("restore", unpacked(name, tmp_path), "--paused", *words[words.index("node") + 1 :])
+    restore = ("restore", unpacked(name, tmp_path), *words[words.index("node") + 1 :])
     done = raftmq(*restore, cwd=tmp_path, RAFTMQ_HOLD_UPGRADES="true")
     if not any(release in name for release in SINCE_0_4):  # the pause needs the level of 0.4.0
         assert done.returncode == 2 and "remove --hold-upgrades" in done.stderr
@@ -168,6 +175,10 @@ def test_fencing_tokens_keep_increasing(client: Client) -> None:
 @pytest.mark.parametrize("name", WITH_TASK_FEATURES)
 def test_archive_contains_newest_checkpoint_format_of_its_release(name, tmp_path):
     (newest,) = (number for commit, number in CHECKPOINT_FORMATS.items() if commit in name)
+    if name in BACKUPS:  # a restore raises the feature level, and with it the format
+        with Backup(unpacked(name, tmp_path)) as backup:
+            assert newest in {format_of(each.state) for each in rebuild_cluster(backup).shards[1:]}
+        return
     with open_store(cluster_from(name, tmp_path).nodes[0].data_dir) as store:
         groups = [store.group(shard) for shard in (1, 2)]
         assert newest in {
@@ -180,7 +191,7 @@ def test_archive_contains_newest_checkpoint_format_of_its_release(name, tmp_path
 )
 def test_history_pauses_schedules_keys_and_unique_tasks_are_preserved(name, tmp_path):
     with cluster_from(name, tmp_path) as cluster:
-        cluster.wait_ready()
+        wait_delivering(cluster, name)
         with Client(cluster.url) as client, Celery(broker=cluster.url, set_as_current=False) as app:
             assert [
                 (run.task_id, run.state) for run in client.tasks.runs(TaskFilter(task="charge"))

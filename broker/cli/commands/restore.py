@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 CLUSTER_ID_BYTES: Final = 8
 PAUSED_SUFFIX: Final = "-paused"
-"""Ends the printed ID of a paused restore, so that the other nodes can check their flag."""
+"""Ends the ID that `restore --paused` of 0.4.0 and 0.5.0 prints, and is ignored."""
 
 
 @click.command("restore")
@@ -43,20 +43,23 @@ PAUSED_SUFFIX: Final = "-paused"
 @click.option(
     "--paused",
     is_flag=True,
-    help="Deliver nothing until `raftmq cluster resume`. Use it on all nodes or on none.",
+    hidden=True,
+    expose_value=False,
+    help="Has no effect, because every restore starts paused.",
 )
 @node_options
-def restore(file: Path, cluster_id: str, paused: bool, **settings: Any) -> None:
+def restore(file: Path, cluster_id: str, **settings: Any) -> None:
     """Create a node's data directory for a new cluster from a backup.
 
     The command accepts the same options as `raftmq node`. Run it on every initial member of the new
     cluster, and then start them all.
 
-    Tasks that finished after the backup run again. With --paused, you can remove them first.
+    The cluster delivers nothing until `raftmq cluster resume`, so that you can first dismiss the
+    tasks that finished after the backup.
     """
     reject_windows()
     config = make_config(explicit_settings(settings))
-    id = _id_of(cluster_id, paused)
+    id = _id_of(cluster_id)
     say = ProgressLine()
     from broker.backup.backlog import describe_backlog
     from broker.backup.file_format import Backup
@@ -69,8 +72,7 @@ def restore(file: Path, cluster_id: str, paused: bool, **settings: Any) -> None:
             restored = rebuild_cluster(backup)
             header, until_ms = backup.header, backup.end.until_ms
             backlog = describe_backlog(backup, restored, time.time_ns() // 1_000_000)
-            stored_id = _paused_id(id, until_ms) if paused else id
-            restore_data_directory(config, stored_id, backup, restored, say, paused=paused)
+            restore_data_directory(config, _stored_id(id, until_ms), backup, restored, say)
     except OSError as error:
         where = error.filename or file  # the error may concern the data directory
         raise click.ClickException(f"{where}: {error.strerror or error}") from error
@@ -86,17 +88,11 @@ def restore(file: Path, cluster_id: str, paused: bool, **settings: Any) -> None:
         f"{timestamp_text(until_ms)}"
     )
     click.echo(f"\n{backlog}\n")
-    if paused or restored.is_paused:
-        click.echo(
-            "Delivery is paused. After starting the nodes, dismiss the tasks that must not run "
-            "again, then run `raftmq cluster resume`. Commands show one virtual host at a time: "
-            "see `raftmq manual backup#resume-delivery`."
-        )
-    else:
-        click.echo(
-            "Delivery begins when the nodes start, so tasks that finished after the backup run "
-            "again. To review them first, restore into an empty directory with --paused."
-        )
+    click.echo(
+        "Delivery is paused. After starting the nodes, dismiss the tasks that must not run again, "
+        "then run `raftmq cluster resume`. Commands show one virtual host at a time: see `raftmq "
+        "manual backup#resume-delivery`."
+    )
     if restored.had_webhooks:
         click.echo(
             "The webhook and heartbeat URLs were not restored. Unless this is a drill, set them "
@@ -111,16 +107,16 @@ def restore(file: Path, cluster_id: str, paused: bool, **settings: Any) -> None:
     if others and not cluster_id:
         click.echo(
             f"Before you start this node, run this command on {', '.join(others)} too, with "
-            f"{'--paused ' * paused}--cluster-id {id.hex()}{PAUSED_SUFFIX * paused}"
+            f"--cluster-id {id.hex()}"
         )
 
 
-def _paused_id(id: bytes, backup_ms: int) -> bytes:
-    """Derive the ID of a paused cluster, so that editing the suffix cannot mix different states."""
+def _stored_id(id: bytes, backup_ms: int) -> bytes:
+    """Derive the cluster's ID, so that nodes with different backups cannot form a cluster."""
     return blake2b(b"%b%d" % (id, backup_ms), digest_size=CLUSTER_ID_BYTES).digest()
 
 
-def _id_of(text: str, paused: bool) -> bytes:
+def _id_of(text: str) -> bytes:
     if not text:
         return os.urandom(CLUSTER_ID_BYTES)
     try:
@@ -132,11 +128,6 @@ def _id_of(text: str, paused: bool) -> bytes:
             f"--cluster-id {text!r} is not {2 * CLUSTER_ID_BYTES} hexadecimal digits: use the ID "
             "that `raftmq restore` printed on the first node, or omit the option if this is the "
             "first node"
-        )
-    if paused != text.endswith(PAUSED_SUFFIX):
-        raise ConfigError(
-            f"--cluster-id {text} is from a restore {'without' if paused else 'with'} --paused: "
-            f"{'omit' if paused else 'add'} that option here too, or restore the first node again"
         )
     return id
 

@@ -1,4 +1,4 @@
-"""`raftmq install --restore`, which runs `raftmq restore --paused` before the node's first start.
+"""`raftmq install --restore`, which runs `raftmq restore` before the node's first start.
 
 Each restore gets a random cluster ID, so that no survivor of an earlier one can take part. The ID
 also identifies the backup, because every machine has its own files and all must use the same one.
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from broker.actions.shell_words import quoted
 from broker.backup.create import verify_backup
 from broker.backup.file_format import Backup
-from broker.cli.commands.restore import CLUSTER_ID_BYTES, PAUSED_SUFFIX
+from broker.cli.commands.restore import CLUSTER_ID_BYTES
 from broker.cli.install.members import listening
 from broker.cli.progress import ProgressLine
 from broker.cli.terminal import echo
@@ -82,7 +82,7 @@ def restore_data(plan: Plan, program: str, file: Path, backup: Path) -> None:
     if plan.has_data:
         echo(f"{backup} has been restored here before, so the node keeps its current data.")
     else:
-        command = [program, "restore", "--paused", f"--cluster-id={id}{PAUSED_SUFFIX}"]
+        command = [program, "restore", f"--cluster-id={id}"]
         settings = {"RAFTMQ_ENV_FILE": f"/{layout.SETTINGS}"}
         if subprocess.call([*command, backup.absolute()], env=settings, umask=0o077):
             raise systemd.InstallationFailed("the backup was not restored")

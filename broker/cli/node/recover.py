@@ -157,6 +157,7 @@ def _recover_to_file(file: Path, directories: Sequence[str], accept_loss: str | 
             raise click.ClickException(f"{file}: {error}") from error
         _seal(disks, file)
     click.echo(format_summary(file, kept))
+    click.echo("\nNext, restore this file: see `raftmq manual backup#restore-a-backup`.")
 
 
 def _open_disks(opened: ExitStack, directories: Sequence[str]) -> list[Disk]:

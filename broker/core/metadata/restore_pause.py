@@ -1,4 +1,4 @@
-"""The pause in which `raftmq restore --paused` leaves a cluster.
+"""The pause in which `raftmq restore` leaves a cluster.
 
 It is stored as a pause of the task name `EVERY_TASK`, which no client can pause, and is therefore
 independent of all other pauses. It applies in every virtual host.

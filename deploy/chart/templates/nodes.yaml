@@ -68,7 +68,8 @@ spec:
                 exit
               fi
               [ -e "/backups/$1" ] || { echo "The volume contains:"; ls /backups; }
-              exec raftmq restore "/backups/$1"{{ if $restore.paused }} --paused{{ end }}
+              # Images before 0.6.0 pause only with the option.
+              exec raftmq restore "/backups/$1" --paused
             - restore
             - {{ quote $restore.file }}
           resources: {{- toYaml .Values.resources | nindent 12 }}

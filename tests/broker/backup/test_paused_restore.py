@@ -10,14 +10,17 @@ from click.testing import CliRunner
 from broker import protocol as p
 from broker.backup.backlog import ROWS_MAX
 from broker.cli.commands.restore import restore
+from broker.core.metadata.machine import MetadataMachine
 from broker.errors import Refused
 from broker.server.joining import stored_owner
+from broker.server.offline_replay import replay_committed
 from broker.wire import commands as c
 from broker.wire.queues import Ending
 from broker.wire.settings import QueueSettings
 from tests.broker.backup.support import restore_cluster, take_backup
 from tests.broker.services.history.task_cluster import HOUR_MS, Worker
 from tests.broker.services.queues.clusters import RemovalCluster
+from tests.end_to_end.disks import open_store
 
 ID = "0123456789abcdef"
 UUID = "3f2a1c00-52f4-4c1b-8d3e-7f60a94be215"
@@ -28,9 +31,9 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "shop.backup"
 
 
-def replace_cluster(shop: RemovalCluster, file: Path, *, paused: bool = True) -> None:
+def replace_cluster(shop: RemovalCluster, file: Path) -> None:
     take_backup(shop.cluster, file)
-    shop.cluster = restore_cluster(file, paused=paused)
+    shop.cluster = restore_cluster(file, paused=True)
     shop.ann = shop.cluster.worker(queues=())
 
 
@@ -123,25 +126,27 @@ def test_queue_with_settings_newer_than_topology_is_paused_and_resumed(file) -> 
     assert shop.got(worker) == [("a", 0, "")]
 
 
-def test_backup_of_paused_cluster_is_restored_paused(file) -> None:
+def test_backup_of_paused_cluster_needs_one_resume(file) -> None:
     shop = RemovalCluster()
     shop.send("a")
     replace_cluster(shop, file)
-    replace_cluster(shop, file, paused=False)
-    assert shop.got(shop.consumer()) == []
-    assert "Delivery is paused" in run_restore(shop, file, "n1").output
+    replace_cluster(shop, file)
+    assert shop.got(worker := shop.consumer()) == []
+    shop.ask(p.ResumeDelivery)
+    assert shop.got(worker) == [("a", 0, "")]
 
 
-def test_restores_with_and_without_pause_cannot_share_cluster(file) -> None:
+def test_restore_is_paused_with_and_without_option(file) -> None:
     shop = RemovalCluster()
     take_backup(shop.cluster, file)
-    for words, advice in (([ID, "--paused"], "omit"), ([f"{ID}-paused"], "add")):
-        done = run_restore(shop, file, "a", "--cluster-id", *words)
-        assert f"{advice} that option" in str(done.exception)
-        assert not (file.parent / "a").exists()
-    run_restore(shop, file, "a", "--cluster-id", ID)
-    run_restore(shop, file, "b", "--cluster-id", f"{ID}-paused", "--paused")
-    assert ID == stored_owner(file.parent / "a").cluster != stored_owner(file.parent / "b").cluster
+    clusters = set()
+    for name, words in (("a", [ID]), ("b", [f"{ID}-paused", "--paused"])):
+        assert "cluster resume" in run_restore(shop, file, name, "--cluster-id", *words).output
+        with open_store(file.parent / name) as store:
+            zero = replay_committed(store, 0, shop.cluster.configs["n1"].shards).machine
+        assert zero[MetadataMachine].topology.restore_pause is not None
+        clusters.add(stored_owner(file.parent / name).cluster)
+    assert len(clusters) == 1
 
 
 @pytest.mark.parametrize("extra", [0, 1])

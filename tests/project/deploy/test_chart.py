@@ -142,10 +142,10 @@ def test_backup_is_not_restored_into_existing_release(helm):
         render(helm, "{nodes: 1, restore: {claim: a, file: b}}", "raftmq", "--is-upgrade")
 
 
-@pytest.mark.parametrize("paused", [False, True])
-def test_restore_is_paused_on_request(helm, paused):
-    values = f"{{nodes: 1, restore: {{claim: a, file: b, paused: {paused}}}}}"
-    assert ("--paused" in str(render(helm, values))) == paused
+@pytest.mark.parametrize("earlier", ["", ", paused: false", ", paused: true"])
+def test_restore_is_always_paused(helm, earlier):
+    values = f"{{nodes: 1, restore: {{claim: a, file: b{earlier}}}}}"
+    assert "--paused" in str(render(helm, values))
 
 
 def test_anti_affinity_can_be_relaxed(helm: Path) -> None:
