@@ -185,6 +185,17 @@ class HttpAuthenticator:
         _set_cookie(request, answer, cookie, COOKIE_S)
         return answer
 
+    async def password_expiry(self, request: web.Request) -> int | None:
+        """Return when the password of an authenticated request expires, or 0 if it does not.
+
+        Return None unless the request has logged in with one of two valid passwords.
+        """
+        record = None if self._users is None else self._users.get(current_user().user)
+        if record is None or COOKIE in request.cookies or len(_unexpired_passwords(record)) < 2:
+            return None
+        _, password = _parse_basic_auth(request.headers["Authorization"])
+        return (await asyncio.to_thread(_matching_hash, record, password)).until_ms
+
     async def logout(self, request: web.Request) -> web.Response:
         """End the login of the request's cookie, if it has one, and delete the cookie."""
         users, answer = self._users, response({"done": True})
@@ -342,8 +353,14 @@ async def audit(request: web.Request) -> object:
 
 
 async def me(request: web.Request) -> object:
-    """Return the current user and their roles."""
-    return _user_json(current_user())
+    """Return the current user and their roles.
+
+    While an old password is still valid, `password_until_ms` is the Unix time at which the one in
+    the `Authorization` header expires, or 0 for the new one.
+    """
+    until_ms = await request.app[ACCESS].password_expiry(request)
+    expiry = {} if until_ms is None else {"password_until_ms": until_ms}
+    return _user_json(current_user()) | expiry
 
 
 # --- Authentication -----------------------------------------------------------------------

@@ -183,8 +183,6 @@ def _next_steps(
             "\nThe old CA's key was lost with the file, so this one has a second CA. Nothing has "
             "been renewed.\nAll nodes and all URLs need both CAs before you add, replace or renew "
             "any node: install the file on every machine, and give every application this URL."
-            "\nIts password is from /etc/raftmq/app.password. If you have changed it with "
-            "--keep-old, write the new one there, delete this file, and recover it again."
         )
     if mode == "add_ca":
         lines.append("\nThen continue with `raftmq manual security#change-the-ca`.")
