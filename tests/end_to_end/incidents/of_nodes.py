@@ -40,13 +40,13 @@ def _store_results(site, count=50, value=b"paid"):
             client.results.put(f"order-{number}", value)
 
 
-def _restore(site, file, *flags):
+def _restore(site, file):
     """Replace the cluster with one that is restored from a file, which has no webhooks."""
     site.stop(WAIT_S)
     cluster_id = []
     for node in site.nodes:
         empty(node)
-        output = site.run("restore", file, *site.options(node), *flags, *cluster_id)
+        output = site.run("restore", file, *site.options(node), *cluster_id)
         cluster_id = cluster_id or ["--cluster-id", output.split()[-1]]
     site.start()
     site.wait_ready()
@@ -177,7 +177,7 @@ def snapshots_of_different_moments(site):
 def paused_restore(site):
     site.send()
     site.run("backup shop.backup")
-    _restore(site, "shop.backup", "--paused")
+    _restore(site, "shop.backup")
     site.worker()
     yield
     site.run("cluster resume")
@@ -216,6 +216,7 @@ def lost_majority(site):
     site.stop(WAIT_S)
     site.run("node recover left.backup --data-dir", last.data_dir, *CONFIRMED)
     _restore(site, "left.backup")
+    site.run("cluster resume")
 
 
 def full_data_file(site):
@@ -313,6 +314,7 @@ def corrupted_single_node(site):
     _flip_a_bit(site, site.nodes[0])
     yield
     _restore(site, "shop.backup")
+    site.run("cluster resume")
 
 
 def with_faulty_state_machine(site):
