@@ -23,10 +23,6 @@ def overrides_is_due(scheduler: Any, entry: Any) -> bool:
 
 
 def has_django_celery_beat() -> bool:
-    """Return whether django-celery-beat is an installed app of the current Django project.
-
-    Its tables are not queried, because rows can be added at any time and a slow database must not
-    delay the scheduler.
-    """
+    """Return whether django-celery-beat is an installed app of the current Django project."""
     module = sys.modules.get("django.apps")
     return bool(module and module.apps.ready and module.apps.is_installed("django_celery_beat"))

@@ -9,8 +9,13 @@ from typing import Any, Final
 from celery.utils.imports import load_extension_class_names
 from celery.utils.log import get_logger
 
+from broker.client.schedule_store import ScheduleStore
+from broker.client.schedules import DATABASE_IGNORED
+from kombu_transport.beat.extensions import has_django_celery_beat
+from kombu_transport.beat.standby import ScheduleConflict
 from kombu_transport.config.findings import Finding, enforce_findings, report
 from kombu_transport.config.rules import Rule
+from kombu_transport.runtime.locks import get_app_link
 
 logger = get_logger(__name__)
 
@@ -48,3 +53,27 @@ def warn_of_replaced_scheduler(scheduler: Any) -> None:
     enforce_findings(check_tenant_scheduler(scheduler.app, scheduler))
     for each in check_replaced_scheduler(scheduler.app, scheduler):
         logger.warning("beat: beat_scheduler is ignored: %s", each.advice)
+
+
+def require_imported_rows(scheduler: Any) -> None:
+    """Raise `ScheduleConflict` if django-celery-beat has periodic tasks, and none was imported.
+
+    After an import, a row without an entry may have been deleted on purpose.
+    """
+    if not has_django_celery_beat():
+        return
+    from django.apps import apps
+    from django.db import Error
+
+    try:
+        rows = apps.get_model("django_celery_beat", "PeriodicTask").objects.filter(enabled=True)
+        names = set(rows.values_list("name", flat=True))
+    except (LookupError, Error):  # an unused or unavailable database must not stop the schedule
+        return
+    names -= {*scheduler.schedule, "celery.backend_cleanup"}
+    if not names:
+        return
+    client = get_app_link(scheduler.app, "schedules").client()
+    store = ScheduleStore(client, scheduler.options.name)
+    if all(store.get(name) is None for name in names):
+        raise ScheduleConflict(f"this scheduler {DATABASE_IGNORED} One of them is {min(names)!r}.")

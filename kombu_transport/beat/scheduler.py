@@ -45,7 +45,7 @@ from kombu_transport.beat.extensions import has_django_celery_beat, overrides_is
 from kombu_transport.beat.options import beat_options
 from kombu_transport.beat.queue import DueQueue
 from kombu_transport.beat.records import Records
-from kombu_transport.beat.replaced import warn_of_replaced_scheduler
+from kombu_transport.beat.replaced import require_imported_rows, warn_of_replaced_scheduler
 from kombu_transport.beat.sender import (
     SINGLE_WINDOW,
     Firing,
@@ -124,15 +124,14 @@ class RaftMQScheduler(Scheduler):
     def tick(self, *_: Any, **__: Any) -> float:
         """Send at most one due task, and return the number of seconds until the next tick.
 
-        On standby, the call returns within `STANDBY_S` seconds. Raises `NameInUse` if the active
-        scheduler belongs to another application.
+        On standby, the call returns within `STANDBY_S` seconds.
+
+        Raises:
+            ScheduleConflict: The active scheduler belongs to another application, or the rows of
+                django-celery-beat have not been imported.
         """
         try:
-            # The first attempt does not wait, so that another application's scheduler is rejected
-            # before it can inherit the lock.
-            patience = min(STANDBY_S, self.max_interval) if self._has_campaigned else 0
-            state = self.duties.state(patience)
-            self._has_campaigned = True
+            state = self._campaign()
             if state is BeatState.STANDBY:
                 self._agenda = None
                 with suppress(Unavailable, Refused):  # the election reports an outage
@@ -177,6 +176,15 @@ class RaftMQScheduler(Scheduler):
         return connection
 
     # --- scheduling loop ------------------------------------------------------------------
+
+    def _campaign(self) -> BeatState:
+        """The first attempt does not wait, so another application cannot inherit the lock."""
+        if self._has_campaigned:
+            return self.duties.state(min(STANDBY_S, self.max_interval))
+        require_imported_rows(self)
+        state = self.duties.state(0)
+        self._has_campaigned = True
+        return state
 
     def _take_over(self) -> Agenda:
         """Resume where the previous active scheduler stopped.

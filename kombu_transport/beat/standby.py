@@ -23,8 +23,8 @@ from kombu_transport.beat.descriptions import describe_entries
 logger = get_logger(__name__)
 
 
-class NameInUse(ConfigError):
-    """The active scheduler with this name belongs to another application."""
+class ScheduleConflict(ConfigError):
+    """The application has periodic tasks that would never be sent, so its scheduler must stop."""
 
 
 def task_hashes(app: Any, entries: Iterable[Any]) -> tuple[int, ...]:
@@ -74,7 +74,7 @@ class StandbyCheck:
         """Log each difference, and again only after an election or a change of entry names.
 
         Raises:
-            NameInUse: The active scheduler belongs to another application.
+            ScheduleConflict: The active scheduler belongs to another application.
         """
         lock = client.locks.show(self._application, DOMAIN) if entries else None
         if lock is None or not lock.holders:
@@ -86,7 +86,7 @@ class StandbyCheck:
         if description is None or description.token < holder.token:
             return  # not published yet
         if is_other_application(self._app, entries.values(), description):
-            raise NameInUse(
+            raise ScheduleConflict(
                 f"the active scheduler named {self._application!r}, on {holder.note}, has other "
                 "tasks, so it would never send this application's beat_schedule. Give each "
                 "application its own name, as in raftmq_beat = {'name': 'billing'}. If it is the "

@@ -59,7 +59,7 @@ class BeatThread(bootsteps.StartStopStep):
 
     def _run(self) -> None:
         from kombu_transport.beat.presence import start_presence
-        from kombu_transport.beat.standby import NameInUse
+        from kombu_transport.beat.standby import ScheduleConflict
 
         scheduler, delay = self._scheduler, 0.0
         scheduler.app.set_current()
@@ -68,7 +68,7 @@ class BeatThread(bootsteps.StartStopStep):
             try:
                 with renewed_connections(reuse=True):
                     delay = scheduler.tick()
-            except NameInUse as error:
+            except ScheduleConflict as error:
                 logger.critical("beat: %s", error)
                 state.should_stop = EX_FAILURE
                 break

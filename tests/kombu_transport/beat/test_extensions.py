@@ -199,27 +199,58 @@ def test_entry_removed_while_due_is_not_sent(single: Cluster) -> None:
 DJANGO_PROJECT = """
 import logging, sys, django
 from celery import Celery
+from django.apps import apps
 from django.conf import settings
+from django.db import connection
+from kombu_transport import schedules
 from kombu_transport.beat import RaftMQScheduler
+from kombu_transport.beat.standby import ScheduleConflict
 
 logging.basicConfig()
-settings.configure(INSTALLED_APPS=sys.argv[2:])
+database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+settings.configure(INSTALLED_APPS=sys.argv[2:], DATABASES={"default": database})
 django.setup()
-scheduler = RaftMQScheduler(Celery("shop", broker=sys.argv[1]))
-scheduler.tick()
-scheduler.close()
+app = Celery("shop", broker=sys.argv[1])
+
+def start():
+    scheduler = RaftMQScheduler(app)
+    try:
+        scheduler.tick()
+        print("started")
+    except ScheduleConflict:
+        print("rejected")
+    scheduler.close()
+
+start()  # without tables
+if sys.argv[2:]:
+    with connection.schema_editor() as editor:
+        for model in apps.get_models():
+            editor.create_model(model)
+    Row = apps.get_model("django_celery_beat", "PeriodicTask")
+    Row.objects.bulk_create([Row(name="report"), Row(name="deleted since the import")])
+    start()
+    schedules(app).set("report", 3600, "report")
+    start()
+"""
+DJANGO_MODELS = """
+from django.db import models
+
+class PeriodicTask(models.Model):
+    name = models.TextField()
+    enabled = models.BooleanField(default=True)
 """
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not find_spec("django"), reason="needs Django")
 @pytest.mark.parametrize("apps", [[], ["django_celery_beat"]], ids=["without", "with"])
-def test_django_celery_beat_is_reported_as_ignored(
+def test_scheduler_requires_rows_of_django_celery_beat_to_be_imported(
     single: Cluster, tmp_path: Path, apps: list[str]
 ) -> None:
-    # The package limits the version of Django, so it is not always installed. Only its name
-    # matters here, and an installed package takes precedence over this directory.
+    # The package limits the version of Django, so it is not always installed. An installed package
+    # takes precedence over this directory.
     (tmp_path / "django_celery_beat").mkdir()
+    (tmp_path / "django_celery_beat" / "models.py").write_text(DJANGO_MODELS)
     url = f"{single.url.rstrip('/')}/django-beat-{len(apps)}"
     done = subprocess.run(
         [sys.executable, "-c", DJANGO_PROJECT, url, *apps],
@@ -230,6 +261,7 @@ def test_django_celery_beat_is_reported_as_ignored(
         timeout=120,
     )
     assert done.returncode == 0, done.stderr
+    assert done.stdout.split() == (["started", "rejected", "started"] if apps else ["started"])
     with Client(url) as client:
         listing = ListSchedule().text(ListSchedule().act(client))
     warning = "does not send the periodic tasks that django-celery-beat stores"

@@ -24,7 +24,7 @@ from broker.errors import ConfigError, DeadlineExceeded
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.beat import scheduler as beat_module
 from kombu_transport.beat.records import Records
-from kombu_transport.beat.standby import NameInUse, is_other_application, task_hashes
+from kombu_transport.beat.standby import ScheduleConflict, is_other_application, task_hashes
 from tests.support.cluster import Cluster, eventually
 
 SOON_S = 20.0
@@ -119,7 +119,7 @@ def test_second_application_with_default_name_is_rejected(single: Cluster) -> No
     url = f"{single.url.rstrip('/')}/{uuid.uuid4().hex}"
     with ExitStack() as stack:
         start("shop.report").tick()
-        with pytest.raises(NameInUse):
+        with pytest.raises(ScheduleConflict):
             start("billing.invoice").tick()
         assert start("shop.report").tick() == 0.0
         named = start("billing.invoice", name="billing")
