@@ -27,6 +27,8 @@ def find_lock(client: Client, name: str, domain: str) -> LockView | None:
     """Return a lock with its real name, given either that or its `displayed_name`."""
     if domain and name.startswith(HIDDEN):
         for lock in islice(client.locks.all(domain), SEARCHED_MAX):
+            if lock.name == name:  # the user may not see the real name
+                return lock
             if displayed_name(lock) == name:
                 return client.locks.show(lock.name, domain)
     return client.locks.show(name, domain)

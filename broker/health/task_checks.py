@@ -14,6 +14,7 @@ from broker.wire.status import (
     FAILING_SHARE,
     GONE_MS,
     RECENT_MS,
+    NodeStatus,
     ShardTasks,
     TaskStatus,
     age_text,
@@ -196,6 +197,23 @@ def filter_by_vhosts(
         )
         for number, shard in shards.items()
     }
+
+
+def hide_error_messages(status: NodeStatus, may_read: Callable[[str], bool]) -> NodeStatus:
+    """Reduce errors to their exception class, except in the virtual hosts that `may_read` accepts.
+
+    Every status passes through this before it, or a warning derived from it, reaches a user.
+    """
+
+    def hide(task: TaskStatus) -> TaskStatus:
+        if not (task.message or task.cause) or may_read(task.vhost):
+            return task
+        return replace(task, message="", cause=task.cause.partition(": ")[0])
+
+    shards = status.tasks.items()
+    return replace(
+        status, tasks={at: replace(each, tasks=list(map(hide, each.tasks))) for at, each in shards}
+    )
 
 
 def _now_ms(shards: Mapping[int, ShardTasks]) -> int:

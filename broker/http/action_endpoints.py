@@ -79,7 +79,7 @@ def endpoint(
         check_lengths({each.encode_name: given.get(each.name) for each in told})
         wanted = action(**given)
         if shared is not None:
-            question = client.address.vhost, msgspec.json.encode(wanted)
+            question = client.address.vhost, client.asker.reader, msgspec.json.encode(wanted)
             return shared.get(question, lambda: msgspec.json.encode(wanted.act(client)))
         done = wanted.act(client)
         if done is None and isinstance(wanted, ReadAction):

@@ -18,7 +18,7 @@ from broker.client.session.login import LoginData
 from broker.core.metadata.users import role_in
 from broker.core.sessions.logins import OWN_KEY
 from broker.http.responses import error, response
-from broker.wire.access import ALL_VHOSTS, NODE, Role
+from broker.wire.access import ALL_VHOSTS, NODE, SUMMARY_CLIENT, Role
 
 CLIENTS_MAX: Final = 32
 """Maximum pool size. Beyond it, the least recently used idle client is closed."""
@@ -62,6 +62,11 @@ class RequestUser(NamedTuple):
         """The virtual hosts whose names and statistics the user may see; `*` means all."""
         return frozenset((ALL_VHOSTS,) if ALL_VHOSTS in self.grants else self.grants)
 
+    @property
+    def readable_vhosts(self) -> frozenset[str]:
+        """The virtual hosts whose error messages the user may see; `*` means all."""
+        return frozenset(vhost for vhost, role in self.grants.items() if role >= Role.APP)
+
 
 ANONYMOUS_ADMIN: Final = RequestUser("", {ALL_VHOSTS: Role.ADMIN})
 """The anonymous admin that all requests run as while security is off."""
@@ -72,7 +77,8 @@ class UserClient(Client):
 
     def __init__(self, url: str, asker: RequestUser, own_key: bytes) -> None:
         """Create the client. A non-empty `own_key` lets it log in without a password."""
-        super().__init__(url, name="http", timeout=ANSWER_S, grace=GRACE_S)
+        name = SUMMARY_CLIENT if asker.reader else "http"
+        super().__init__(url, name=name, timeout=ANSWER_S, grace=GRACE_S)
         self.asker = asker
         self.holding = 0  #: active requests, plus messages and locks held by HTTP clients
         self.in_clear = self.address.nodes[

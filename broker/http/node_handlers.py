@@ -24,12 +24,14 @@ from broker.core.sessions.combined_status import GatheredStatus
 from broker.core.sessions.queries import BackupQueries
 from broker.core.shard.contract import Refusal
 from broker.errors import Code, Refused
-from broker.http.access import ACCESS
+from broker.health.task_checks import hide_error_messages
+from broker.http.access import ACCESS, current_user
 from broker.http.cached_response import CachedResponse
 from broker.http.metrics import CONTENT_TYPE, Measurement, measure, render_metrics
 from broker.http.responses import BadRequest, error, response
 from broker.system.futures import resolve
 from broker.version import __version__
+from broker.wire.access import ALL_VHOSTS
 from broker.wire.status import (
     ClusterStatus,
     NodeStatus,
@@ -130,7 +132,11 @@ class NodeHandlers:
 
     def __init__(self, view: EngineView) -> None:
         self._view = view
-        self._status = CachedResponse(self._capture_status, _encode_node_status)
+        self._statuses = {
+            each: CachedResponse(self._capture_status, partial(_encode_node_status, each))
+            for each in (False, True)
+        }
+        """The status with and without error messages, by whether the user may read all of them."""
         rest = partial(time.sleep, METRICS_PAUSE_S)
         self._metrics = CachedResponse(self._measure, partial(render_metrics, rest=rest))
         self._tickets: deque[str] = deque(maxlen=BACKUPS_MAX)
@@ -181,7 +187,7 @@ class NodeHandlers:
 
     async def status(self, request: web.Request) -> bytes:
         """Return the status of this node, including its shards, queues and sessions."""
-        return await self._status.get()
+        return await self._statuses[ALL_VHOSTS in current_user().readable_vhosts].get()
 
     async def metrics(self, request: web.Request) -> web.Response:
         """Return Prometheus metrics."""
@@ -322,5 +328,6 @@ class NodeHandlers:
         return web.Response(body=bytes(answer), content_type="application/octet-stream")
 
 
-def _encode_node_status(look: Callable[[], NodeStatus]) -> bytes:
-    return encode_status(msgspec.structs.replace(look(), pid=os.getpid()))
+def _encode_node_status(may_read: bool, look: Callable[[], NodeStatus]) -> bytes:
+    status = hide_error_messages(look(), lambda vhost: may_read)
+    return encode_status(msgspec.structs.replace(status, pid=os.getpid()))

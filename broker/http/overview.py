@@ -25,7 +25,7 @@ from broker.core.sessions.combined_status import GatheredStatus
 from broker.errors import Code, Refused, Unavailable
 from broker.health import Finding, MuteReport, limit_usage, report_mutes, run_health_checks
 from broker.health.node_summary import add_node_summaries
-from broker.health.task_checks import filter_by_vhosts
+from broker.health.task_checks import filter_by_vhosts, hide_error_messages
 from broker.http.cached_response import SNAPSHOT_CACHE_THRESHOLD_S, cache_time_s
 from broker.http.client_pool import UserClient
 from broker.wire.access import ALL_VHOSTS
@@ -305,8 +305,11 @@ class ClusterHandlers:
         The response covers only the virtual hosts visible to the user. Unless those are all, the
         warnings about nodes are summarized in one.
         """
-        look, sees = self.snapshot(), client.asker.visible_vhosts
-        return look.derive(("overview", sees), lambda: msgspec.json.encode(_overview(look, sees)))
+        look, asker = self.snapshot(), client.asker
+        scope = asker.visible_vhosts, asker.readable_vhosts
+        return look.derive(
+            ("overview", *scope), lambda: msgspec.json.encode(_overview(look, *scope))
+        )
 
 
 def is_visible(sees: frozenset[str], vhost: str) -> bool:
@@ -314,8 +317,9 @@ def is_visible(sees: frozenset[str], vhost: str) -> bool:
     return ALL_VHOSTS in sees or vhost in sees
 
 
-def _overview(look: ClusterSnapshot, sees: frozenset[str]) -> OverviewView:
-    status, known, whole = look.status, look.known, ALL_VHOSTS in sees
+def _overview(look: ClusterSnapshot, sees: frozenset[str], reads: frozenset[str]) -> OverviewView:
+    status = hide_error_messages(look.status, partial(is_visible, reads))
+    known, whole = look.known, ALL_VHOSTS in sees
     if not whole:
         status = msgspec.structs.replace(
             status,

@@ -25,6 +25,9 @@ GUEST: Final = "guest"
 NODE: Final = ":node"
 """Pseudo-user for nodes and other holders of the cluster secret. It is not a valid user name."""
 
+SUMMARY_CLIENT: Final = "http summary"
+"""Name of the node's client that reads on behalf of an HTTP user with only the monitor role."""
+
 PASSWORD_BYTES: Final = 1024
 """Maximum password length in bytes.
 
@@ -36,7 +39,7 @@ class Role(IntEnum):
     """A user's permissions in a virtual host. Each role includes the lower roles."""
 
     NOBODY = 0  #: can only log in
-    MONITOR = 1  #: can see names and statistics, but not messages, arguments or values
+    MONITOR = 1  #: can see names and statistics, but not messages, arguments, errors or values
     APP = 2  #: can do everything that an application and its workers need
     OPERATOR = 3  #: can also change policies, break locks and close other clients' sessions
     ADMIN = 4  #: can also manage users, nodes, limits and security; always cluster-wide

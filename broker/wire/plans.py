@@ -175,3 +175,7 @@ class Caller(msgspec.Struct, frozen=True, gc=False):
     vhost: str
     floor: int
     node: str  #: node that serves the session
+    sees_content: bool = True
+    """Whether responses may contain error messages and task arguments, and not only names and
+    statistics. It matters for the operations that the monitor role may send.
+    """

@@ -43,4 +43,9 @@ def displayed_name(lock: LockView) -> str:
     """Return a lock's name or, if it is secret, a substitute that identifies the lock."""
     if not is_secret(lock.domain, lock.name, (each.note for each in lock.holders)):
         return lock.name
+    return hidden_name(lock)
+
+
+def hidden_name(lock: LockView) -> str:
+    """Return the substitute for a lock's name."""
     return f"{HIDDEN}{lock.holders[0].token if lock.holders else 0}"

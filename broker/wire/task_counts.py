@@ -138,6 +138,31 @@ def split_page(page: bytes) -> list[tuple[int, bytes]]:
     return [(start_ms, bytes(counts)) for start_ms, counts in _decode_raw(zlib.decompress(page))]
 
 
+class _RawCounts(msgspec.Struct, array_like=True, gc=False):
+    """`TaskCounts` whose histograms stay encoded, which makes rewriting a page much faster."""
+
+    states: msgspec.Raw
+    ran_us: msgspec.Raw
+    ran: msgspec.Raw
+    waited: msgspec.Raw
+    failed_ms: msgspec.Raw
+    failed_id: msgspec.Raw
+    error: msgspec.Raw
+    message: str
+
+
+_decode_raw_counts: Final = msgspec.msgpack.Decoder(list[tuple[int, dict[str, _RawCounts]]]).decode
+
+
+def without_messages(page: bytes) -> bytes:
+    """Return a page without its error messages. The exception classes remain."""
+    slices = _decode_raw_counts(zlib.decompress(page))
+    failed = [each for _, by_name in slices for each in by_name.values() if each.message]
+    for each in failed:
+        each.message = ""
+    return zlib.compress(msgspec.msgpack.encode(slices), 1) if failed else page
+
+
 class StateCounts(msgspec.Struct, array_like=True, gc=False):
     """The first field of `TaskCounts`. Skipping the others makes decoding several times faster."""
 

@@ -103,7 +103,9 @@ class Clients:
                 return
             if opened.floor > local.caller.floor:
                 caller = local.caller
-                local.caller = Caller(caller.session, caller.vhost, opened.floor, caller.node)
+                local.caller = Caller(
+                    caller.session, caller.vhost, opened.floor, caller.node, caller.sees_content
+                )
                 local.discard_below(opened.floor)
             if kind is not p.Goodbye:
                 seq = operation.seq

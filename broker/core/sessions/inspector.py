@@ -24,7 +24,9 @@ from broker.core.sessions.roles import ADMIN_INSPECT_KINDS, AccessRules
 from broker.core.sessions.sessions import LocalSession, LocalSessions
 from broker.core.sessions.steps import StepRunner
 from broker.errors import Code
+from broker.health.task_checks import hide_error_messages
 from broker.protocol import Inspect, RefusedAnswer, Replied
+from broker.wire.access import Role
 from broker.wire.peers import PeerRequest, PeerResponse
 from broker.wire.status import (
     NodeStatus,
@@ -262,10 +264,11 @@ class Inspector:
         local.respond(Replied(operation.seq, plain))
 
     def _filter_visible(self, session: int, status: NodeStatus) -> NodeStatus:
-        """Return `status` without the virtual hosts that the session's user cannot access."""
+        """Return `status` without the virtual hosts and errors that the user may not see."""
         if not self._access.is_restricted(session):
             return status
-        sees = self._access.can_view
+        sees, role = self._access.can_view, partial(self._access.role, session)
+        status = hide_error_messages(status, lambda vhost: role(vhost) >= Role.APP)
         return msgspec.structs.replace(
             status,
             sessions=[each for each in status.sessions if sees(session, each.vhost)],

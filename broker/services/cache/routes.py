@@ -217,6 +217,10 @@ def cache_plan(caller: plans.Caller, operation: CacheOperation, config: Config) 
         case p.ShowCached(cache=cache, key=key):
             shard = cache_shard(caller.vhost, cache, key, config.shards)
             return plans.make_query(shard, SHOW, convert_struct(ShowQuestion, operation, caller))
+        case p.CountCaches() if operation.prefix and not caller.sees_content:
+            # Such counts would spell out a key, which can contain a memoized function's arguments.
+            text = "counting the keys with a prefix requires the app role"
+            raise plans.OperationRefused(Code.ACCESS_REFUSED, text)
         case p.CountCaches(seq=seq):
             return _count_plan(seq, convert_struct(CountKeysQuestion, operation, caller), config)
         case p.ListCached(seq=seq):

@@ -12,7 +12,7 @@ from broker.services.history.machine import TaskMachine
 from broker.services.history.maintenance import PAGE_BYTES, page_for
 from broker.services.history.rollups import Rollups, read_page
 from broker.services.history.search import ANSWER_BYTES, NEWEST
-from broker.wire.task_counts import pack_page, split_page
+from broker.wire.task_counts import pack_page, split_page, without_messages
 
 PAGES_MAX: Final = 24
 """Maximum number of pages per step. A step also ends after reading about `ANSWER_BYTES`."""
@@ -27,6 +27,7 @@ class NumbersQuestion(msgspec.Struct, frozen=True, array_like=True):
     before_ms: int  #: only slices that start earlier; `NEWEST` also includes the open slices
     merge_ms: int = 0
     until_ms: int = 0
+    sees_content: bool = True  #: see `Caller`
 
 
 class SliceReader:
@@ -72,7 +73,10 @@ class SliceReader:
                     self._read_page(cut_ms)
             if self._size >= ANSWER_BYTES:
                 break
-        return self._found, self._before_ms if self._before_ms > self._since_ms else 0
+        pages = self._found
+        if not self._question.sees_content:
+            pages = list(map(without_messages, pages))
+        return pages, self._before_ms if self._before_ms > self._since_ms else 0
 
     def _read_open(self) -> None:
         slices, fine, vhost = self._slices, self._numbers.fine, self._question.vhost

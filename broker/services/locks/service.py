@@ -11,6 +11,7 @@ from broker.core.shard.shard import Shard
 from broker.errors import Code
 from broker.protocol import LockNews
 from broker.services.locks import routes
+from broker.services.locks.hidden_names import HiddenNames
 from broker.services.locks.leases import LeaseRenewals, register_requests
 from broker.services.locks.machine import LockMachine
 from broker.services.locks.metrics import LockCounts
@@ -18,7 +19,14 @@ from broker.services.locks.views import LockViews
 from broker.wire.commands import LeaseExpire
 from broker.wire.effects import LockNotification
 from broker.wire.features import Release
-from broker.wire.locks import LeaseClose, LeaseOpen, LockAcquire, LocksOperation, VerifyLock
+from broker.wire.locks import (
+    LeaseClose,
+    LeaseOpen,
+    ListLocks,
+    LockAcquire,
+    LocksOperation,
+    VerifyLock,
+)
 from broker.wire.plans import Caller, OperationRefused, Plan, reject_if
 
 
@@ -35,6 +43,7 @@ class LockService(Service):
         self._cluster, self._relay = host.cluster, host.relay
         self.leases = LeaseRenewals(host.cluster, host.clock)
         self._views = LockViews(host.cluster)
+        self._hidden = HiddenNames(host.cluster.boot)
         self._counted: dict[int, int] = {}  #: shard -> last log index included in the counters
 
     def route(self, caller: Caller, operation: Any, fresh: bool) -> Plan:
@@ -42,7 +51,12 @@ class LockService(Service):
         reject_if(routes.lock_fault(operation, config))
         if type(operation) is VerifyLock and (why := self._cluster.lacks(Release.V0_3)):
             raise OperationRefused(Code.PRECONDITION_FAILED, why)
-        return routes.lock_plan(caller, operation, config)
+        if caller.sees_content:
+            return routes.lock_plan(caller, operation, config)
+        if type(operation) is ListLocks:
+            operation = self._hidden.restrict(caller.vhost, operation)
+        plan = routes.lock_plan(caller, operation, config)
+        return self._hidden.hide(caller.vhost, operation, plan)
 
     def register(self, questions: QueryDispatcher) -> None:
         self.leases.register(questions)
