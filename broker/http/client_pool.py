@@ -18,7 +18,7 @@ from broker.client.session.login import LoginData
 from broker.core.metadata.users import role_in
 from broker.core.sessions.logins import OWN_KEY
 from broker.http.responses import error, response
-from broker.wire.access import ALL_VHOSTS, NODE, SUMMARY_CLIENT, Role
+from broker.wire.access import ALL_VHOSTS, NODE, SECRET_CLIENT, SUMMARY_CLIENT, Role
 
 CLIENTS_MAX: Final = 32
 """Maximum pool size. Beyond it, the least recently used idle client is closed."""
@@ -77,8 +77,10 @@ class UserClient(Client):
 
     def __init__(self, url: str, asker: RequestUser, own_key: bytes) -> None:
         """Create the client. A non-empty `own_key` lets it log in without a password."""
-        name = SUMMARY_CLIENT if asker.reader else "http"
-        super().__init__(url, name=name, timeout=ANSWER_S, grace=GRACE_S)
+        name = SECRET_CLIENT if asker.user == NODE else "http"
+        super().__init__(
+            url, name=SUMMARY_CLIENT if asker.reader else name, timeout=ANSWER_S, grace=GRACE_S
+        )
         self.asker = asker
         self.holding = 0  #: active requests, plus messages and locks held by HTTP clients
         self.in_clear = self.address.nodes[

@@ -27,6 +27,8 @@ NODE: Final = ":node"
 
 SUMMARY_CLIENT: Final = "http summary"
 """Name of the node's client that reads on behalf of an HTTP user with only the monitor role."""
+SECRET_CLIENT: Final = "http secret"
+"""Name of the node's client for HTTP requests that the cluster secret authenticates."""
 
 PASSWORD_BYTES: Final = 1024
 """Maximum password length in bytes.

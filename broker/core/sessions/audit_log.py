@@ -9,6 +9,7 @@ Routine application traffic (declaring, publishing, consuming, locking and cachi
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from datetime import datetime, timezone
 from typing import Any, Final
@@ -31,7 +32,6 @@ from broker.wire.base import displayable_table
 from broker.wire.keys import PurgeStep
 from broker.wire.redaction import MASK
 from broker.wire.running_tasks import AUDIT_NAMES, CHANGES, INBOX_KEY, decode_request
-from broker.wire.secret_locks import masked_name
 from broker.wire.task_ends import DESCRIPTION_KEY, RESULT_KEY
 
 ADMIN_ACTIONS: Final[Mapping[type, str]] = {
@@ -85,6 +85,9 @@ DRY_RUN_OPERATIONS: Final = (p.RemoveMessages, p.WakeMessages, p.MoveMessages)
 """Operations that are only a dry run when they list no message IDs."""
 
 REFUSALS_PER_SECOND: Final = 20
+CONTENT_FIELDS: Final = ("text", "cause", "prefix")
+"""Filters whose values are masked in every record."""
+_STATUS: Final = re.compile(r"(refused|not answered): \d+")
 LOGIN: Final = "log in"
 NOT_ANSWERED: Final = "not answered: the client disconnected, so the outcome is unknown"
 
@@ -213,7 +216,7 @@ class AuditLog:
             self._write(steps.record, f"done: {steps.removed}")
 
     def _write(self, record: AuditRecord, outcome: str) -> None:
-        record = msgspec.structs.replace(record, outcome=outcome)
+        record = _without_content(msgspec.structs.replace(record, outcome=outcome))
         if record.is_refused:
             second = self._cluster.now_ms // 1000
             if second != self._second:
@@ -222,6 +225,32 @@ class AuditLog:
             if self._refusals > REFUSALS_PER_SECOND:
                 return
         self._auth.audit(record)
+
+
+def _without_content(record: AuditRecord) -> AuditRecord:
+    """Mask the fields that can contain a task's arguments or error, because logs are widely read.
+
+    Those include cache keys and the names of locks in a domain, which are derived from calls.
+    """
+    names = {*CONTENT_FIELDS}
+    if record.what.get("domain"):
+        names.add("name")
+    if "cache" in record.what:
+        names.add("key")
+
+    def mask(fields: dict[str, Any]) -> dict[str, Any]:
+        return fields | {name: MASK for name in names if fields.get(name)}
+
+    what = mask(record.what)
+    if isinstance(chosen := what.get("chosen"), dict):
+        what["chosen"] = mask(chosen)
+    if what == record.what:
+        return record
+    # An error message may repeat those values.
+    status = _STATUS.match(record.outcome)
+    return msgspec.structs.replace(
+        record, what=what, outcome=status[0] if status else record.outcome
+    )
 
 
 def _forgets_task(operation: p.DeleteResult) -> bool:
@@ -266,7 +295,7 @@ def _fields(operation: msgspec.Struct) -> dict[str, Any]:
         given = {**named, "concurrency": request.concurrency}
         return displayable_table({name: value for name, value in given.items() if value})
     if isinstance(operation, p.BreakLock):
-        name = MASK if operation.is_secret else masked_name(operation.domain, operation.name)
+        name = MASK if operation.is_secret else operation.name
         return displayable_table(
             {"domain": operation.domain, "name": name, "token": operation.token}
         )
@@ -288,8 +317,6 @@ def _fields(operation: msgspec.Struct) -> dict[str, Any]:
             value = "changed"
         elif isinstance(value, tuple):
             value = len(value)
-        elif name == "chosen" and "text" in value:
-            value = {**value, "text": MASK}  # a search may be for personal data
         elif name == "grants":
             value = {vhost: Role(role).name.lower() for vhost, role in value.items()}
         fields[name] = value

@@ -38,7 +38,7 @@ from broker.core.sessions.topology_reads import TopologyReads
 from broker.errors import Code
 from broker.protocol import VERSION, Beat, Denied, Hello, Welcome, encode_answer, join_answers
 from broker.wire import effects as fx
-from broker.wire.access import NODE, SUMMARY_CLIENT, Role
+from broker.wire.access import NODE, Role
 from broker.wire.base import convert_struct
 from broker.wire.commands import (
     SessionDown,
@@ -297,13 +297,7 @@ class Handshakes:
 
     def _update_role(self, local: LocalSession) -> None:
         local.role = self._access.role(local.caller.session, local.caller.vhost)
-        record = self._cluster.registry.get(local.caller.session)
-        is_summary = (
-            record is not None
-            and record.user == NODE
-            and record.client.get("name") == SUMMARY_CLIENT
-        )
-        sees_content = local.role >= Role.APP and not is_summary
+        sees_content = self._access.sees_content(local.caller.session, local.caller.vhost)
         local.caller = replace(local.caller, sees_content=sees_content)
 
     def _user_of(self, local: LocalSession) -> str:

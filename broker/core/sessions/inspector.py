@@ -26,7 +26,6 @@ from broker.core.sessions.steps import StepRunner
 from broker.errors import Code
 from broker.health.task_checks import hide_error_messages
 from broker.protocol import Inspect, RefusedAnswer, Replied
-from broker.wire.access import Role
 from broker.wire.peers import PeerRequest, PeerResponse
 from broker.wire.status import (
     NodeStatus,
@@ -265,10 +264,10 @@ class Inspector:
 
     def _filter_visible(self, session: int, status: NodeStatus) -> NodeStatus:
         """Return `status` without the virtual hosts and errors that the user may not see."""
+        status = hide_error_messages(status, partial(self._access.sees_content, session))
         if not self._access.is_restricted(session):
             return status
-        sees, role = self._access.can_view, partial(self._access.role, session)
-        status = hide_error_messages(status, lambda vhost: role(vhost) >= Role.APP)
+        sees = self._access.can_view
         return msgspec.structs.replace(
             status,
             sessions=[each for each in status.sessions if sees(session, each.vhost)],

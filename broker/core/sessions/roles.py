@@ -17,7 +17,15 @@ from broker.core.sessions.logins import LOCAL, ClientAuth
 from broker.core.sessions.sessions import LocalSessions
 from broker.core.shard.contract import Refusal
 from broker.errors import Code
-from broker.wire.access import ALL_VHOSTS, NODE, AccessOperation, Role, cost_error
+from broker.wire.access import (
+    ALL_VHOSTS,
+    NODE,
+    SECRET_CLIENT,
+    SUMMARY_CLIENT,
+    AccessOperation,
+    Role,
+    cost_error,
+)
 from broker.wire.commands import command_for, encode
 from broker.wire.plans import STALE, TOPOLOGY, Caller, Plan, Send
 from broker.wire.running_tasks import INBOX_KEY
@@ -116,6 +124,8 @@ class AccessRules:
 
     def role(self, session: int, vhost: str) -> Role:
         """Return a local session's role in a virtual host, or in all of them for `*`."""
+        if self._internal_name(session) == SECRET_CLIENT:
+            return Role.MONITOR
         if not self.is_restricted(session):
             return Role.ADMIN
         record, local = self._cluster.registry.get(session), self._sessions.by_session.get(session)
@@ -126,6 +136,20 @@ class AccessRules:
             # list names, and settle messages that were fetched before security was enabled.
             return max(role, Role.APP)
         return role
+
+    def sees_content(self, session: int, vhost: str) -> bool:
+        """Return whether a session's responses may contain error messages and task arguments.
+
+        The monitor role sees only names, statistics and exception classes. So does the client that
+        summarizes messages for it, unless it reads them with an operation of the app role.
+        """
+        is_summary = self._internal_name(session) == SUMMARY_CLIENT
+        return self.role(session, vhost) >= Role.APP and not is_summary
+
+    def _internal_name(self, session: int) -> str:
+        """Return the client name of a session that the node has opened as itself, or ""."""
+        record = self._cluster.registry.get(session)
+        return record.client.get("name", "") if record is not None and record.user == NODE else ""
 
     def plan(self, caller: Caller, operation: AccessOperation, fresh: bool) -> Plan:
         """Validate an access management operation and return its routing plan."""
