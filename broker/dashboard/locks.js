@@ -66,6 +66,7 @@ function LockList({ vhost, query }) {
       id=${(lock) => JSON.stringify([lock.domain, lock.name])}
       empty="No matching locks."
     />`}
+    ${data && !hasRole(vhost, "app") && html`<p class="more">Names in a domain can contain task arguments, so viewing and filtering them requires the app role.</p>`}
     ${data?.next && html`<p class="more">Showing the first 200 locks. Use the filter to see others.</p>`}
     ${breaking && html`<${Break} lock=${breaking} close=${() => setBreaking(null)} />`}
   `;

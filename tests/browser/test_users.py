@@ -77,11 +77,12 @@ def test_monitor_role_sees_statistics_deploys_and_workers_but_no_runs(
     page = open_page()
     log_in(page, "guest", "right")
     for place, text in (
-        ("#/", re.compile(r"shop\.orders\.pay .* has been failing .*\(100% of runs\)")),
+        ("#/", re.compile(r"shop\.orders\.pay .* has been failing .*runs\): \w+\.$")),
         ("#/", "3f2a1c"),
         ("#/failures", "6 (100%)"),
         ("#/tasks?name=shop.orders.pay", "Runs per minute"),
         ("#/workers", "shut down"),
+        ("#/locks", "requires the app role"),
         ("#/tasks", "requires the app role"),
         ("#/schedule", "Viewing the schedule requires the app role"),
         ("#/tasks?id=any", "requires the app role"),

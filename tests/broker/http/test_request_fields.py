@@ -206,5 +206,5 @@ def test_audit_log_omits_fields_that_the_route_does_not_accept(party: AuthCluste
     assert [(each.what, each.outcome[:12]) for each in party.audit] == [
         ({"vhost": "shop", "queue": "pay"}, "refused: 400"),
         ({"vhost": "shop", "name": "pay", "if_empty": "1"}, "refused: 400"),
-        ({"vhost": "shop", "cache": "prices", "prefix": "a"}, "done"),
+        ({"vhost": "shop", "cache": "prices", "prefix": "***"}, "done"),
     ]
