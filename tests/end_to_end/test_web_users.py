@@ -200,6 +200,18 @@ def test_queue_list_is_filtered_by_user_permissions(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
+def test_logout_ends_login_on_all_nodes(cluster: Cluster) -> None:
+    n1, n2, _ = cluster.nodes
+    sent = {"user": "keeper", "password": "right"}
+    ended, other = ({"Cookie": ask(n1, "/login", {}, "POST", sent)[2]} for _ in range(2))
+    assert ask(n2, "/logout", ended, "POST")[:2] == (200, {"done": True})
+    assert ask(n2, "/me", ended)[0] == 401
+    for node in cluster.nodes:
+        eventually(lambda node=node: ask(node, "/me", ended)[0] == 401, 20, "401")
+        assert ask(node, "/me", other)[0] == 200
+
+
+@pytest.mark.slow
 def test_login_cookie_works_on_all_nodes_until_password_changes(cluster: Cluster) -> None:
     n1, n2, n3 = cluster.nodes
     status, said, cookie = ask(n1, "/login", {}, "POST", {"user": "shop", "password": "right"})
