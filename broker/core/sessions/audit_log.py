@@ -232,6 +232,8 @@ def _without_content(record: AuditRecord) -> AuditRecord:
 
     Those include cache keys and the names of locks in a domain, which are derived from calls.
     """
+    if not (record.user or record.address):
+        return record  # the node's own action, such as a rebuild with its cause
     names = {*CONTENT_FIELDS}
     if record.what.get("domain"):
         names.add("name")
