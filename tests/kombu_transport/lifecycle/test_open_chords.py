@@ -11,7 +11,7 @@ from celery import Celery, chain, chord, group
 from celery.exceptions import ChordError, Ignore
 
 from broker import protocol as p
-from broker.client.session.core import _REQUIRED_FEATURE
+from broker.client.session import core
 from broker.task_model.chord_keys import CHORD_KEY
 from broker.wire.features import NEWEST
 from broker.wire.results import ListChords
@@ -176,7 +176,8 @@ def test_chord_of_another_virtual_host_is_left_to_its_workers(site, url):
 
 
 def test_chord_stays_open_while_the_cluster_cannot_scan(site, app, monkeypatch):
-    monkeypatch.setitem(_REQUIRED_FEATURE, p.ScanChords, _REQUIRED_FEATURE[p.ScanChords] + NEWEST)
+    monkeypatch.setitem(core._REQUIRED_FEATURE, p.ScanChords, NEWEST + 1)
+    monkeypatch.setattr(core, "NEWEST", NEWEST + 1)
     site.send("a", site.echo())
     site.client.purge_queue("celery")
     for _ in range(3):
