@@ -408,7 +408,7 @@ class ChordMixin:
                 body = maybe_signature(body, app=self.app)
                 self._finish(group_id, key, body, progress.count, part)
 
-    def _finish(self, group_id: Any, key: str, body: Any, count: int, part: str) -> None:
+    def _finish(self, group_id: Any, key: str, body: Any, count: int, part: str = "") -> None:
         gaps: list[str] = []
         try:
             values = self._header_values(group_id, key, body, count, gaps)

@@ -99,7 +99,7 @@ def test_worker_without_prefetch_continues_while_result_is_unconfirmed(single, l
 
 
 def test_only_last_members_of_chord_wait_for_their_results(single, monkeypatch):
-    def chord_part(*args, index, **options):
+    def chord_part(*args, index=None, **options):
         waited.append(index)
         return original(*args, index=index, **options)
 
