@@ -65,6 +65,7 @@ class Publish(ClientOperation, frozen=True, tag=3):
     priority: int
     options: dict[str, Any] | None
     payload: bytes
+    expects_queue: bool = False  #: like `mandatory`, except on fanout and topic exchanges
 
 
 class Enqueue(ClientCommand, frozen=True, tag=10):

@@ -32,7 +32,7 @@ def main() -> None:
         print(f"{COUNT} orders are on disk on a majority of the nodes")
 
         try:
-            client.publish(b"lost?", routing_key="no-such-queue", mandatory=True)
+            client.publish(b"lost?", routing_key="no-such-queue")
         except NoRoute as error:
             print(f"rejected: {error}")
 

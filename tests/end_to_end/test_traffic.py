@@ -39,7 +39,7 @@ def test_metrics_count_message_operations(calm_cluster: Cluster) -> None:
         client.declare_queue("counted")
         for number in range(10):
             client.publish(b"%d" % number, routing_key="counted")
-        client.publish(b"", routing_key="nowhere")
+        client.publish(b"", routing_key="nowhere", mandatory=False)
         with pytest.raises(NoRoute):
             client.publish(b"", routing_key="nowhere", mandatory=True)
         channel = client.channel()

@@ -32,6 +32,7 @@ FIXED = {
     "Paused task names": ["paused_tasks", "paused_tasks_per_vhost"],
     "Tasks that workers cannot run": ["wait_lists_per_queue"],
     "Unfinished erasures per shard": ["erasures_per_shard"],
+    "Unroutable tasks per virtual host": ["max-length", "max-length-bytes"],
     "Waiting calls of unique tasks": ["calls_per_unique_id", "joined_calls_per_queue"],
 }
 """The warnings of the constants in the source, and of the fixed limits in the manual."""

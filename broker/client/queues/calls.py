@@ -82,7 +82,7 @@ class Pipeline:
         exchange: str = "",
         routing_key: str = "",
         *,
-        mandatory: bool = False,
+        mandatory: bool | None = None,
         priority: int = 0,
         options: dict[str, Any] | None = None,
         timeout: float | None = None,
@@ -154,7 +154,7 @@ class Publishing(Session):
         exchange: str = "",
         routing_key: str = "",
         *,
-        mandatory: bool = False,
+        mandatory: bool | None = None,
         priority: int = 0,
         options: dict[str, Any] | None = None,
         timeout: float | None = None,
@@ -165,13 +165,14 @@ class Publishing(Session):
             payload: The message, as a `Content` or as raw bytes.
             exchange: The exchange. The default exchange, "", routes by queue name.
             routing_key: The routing key.
-            mandatory: Raise `NoRoute` instead of dropping an unroutable message.
+            mandatory: Whether to raise `NoRoute` instead of dropping an unroutable message. By
+                default, only fanout and topic exchanges drop it.
             priority: The message priority, from 0 to 9.
             options: Broker options for this message, such as `dedup_id`.
             timeout: Seconds to wait for the confirm, or None for the client's default.
 
         Raises:
-            NoRoute: The message is mandatory and no queue matches.
+            NoRoute: No queue matches.
             ContentTooLarge: The message exceeds the cluster's limits. Nothing was sent.
             DeadlineExceeded: The message may or may not have been published. The client stops
                 resending it.

@@ -193,7 +193,7 @@ def encode_payload(content: Content) -> bytes:
         raise InvalidArgument(f"payload: {error}") from error
 
 
-def check_message(mandatory: bool, priority: Any, options: dict[str, Any] | None) -> None:
+def check_message(mandatory: bool | None, priority: Any, options: dict[str, Any] | None) -> None:
     """Validate the `mandatory`, `priority` and `options` arguments of a publish.
 
     This runs for every message, so it must be fast.
@@ -202,7 +202,7 @@ def check_message(mandatory: bool, priority: Any, options: dict[str, Any] | None
         raise InvalidArgument(f"priority must be an integer, not {priority!r}")
     if not 0 <= priority <= PRIORITY_MAX:
         raise InvalidArgument(f"priority {priority} is not between 0 and {PRIORITY_MAX}")
-    if type(mandatory) is not bool:
+    if type(mandatory) is not bool and mandatory is not None:
         raise InvalidArgument(f"mandatory must be true or false, not {mandatory!r}")
     if options is not None and not _is_plain(options):
         raise InvalidArgument("options must be a dict with string keys and serializable values")

@@ -121,7 +121,7 @@ class Sender:
         call: Call,
         exchange: str,
         routing_key: str,
-        mandatory: bool,
+        mandatory: bool | None,
         priority: int,
         options: dict[str, Any] | None,
         payload: bytes,
@@ -133,7 +133,11 @@ class Sender:
             group.unconfirmed_bytes += len(payload)
         seq = call.seq = self.seq
         self.seq = seq + 1
-        op = Publish(seq, exchange, routing_key, mandatory, priority, options, payload)
+        if mandatory is None and exchange:  # only the node knows the exchange's type
+            op = Publish(seq, exchange, routing_key, False, priority, options, payload, True)
+        else:
+            must = mandatory is not False
+            op = Publish(seq, exchange, routing_key, must, priority, options, payload)
         self._unanswered[seq] = (op, call, None, None)
         self._unsent.append(op)
         self._unsent_bytes += len(payload)

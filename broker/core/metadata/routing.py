@@ -21,8 +21,9 @@ from broker.core.metadata.policies import Policies, alternate_under, settings_un
 from broker.core.metadata.records import ExchangeRecord, PolicyRecord, QueueRecord
 from broker.core.metadata.topics import Words, matches, words_of
 from broker.wire.commands import Arguments
+from broker.wire.queues import UNROUTABLE_TASKS
 from broker.wire.set_aside import TaskRule
-from broker.wire.settings import QueueSettings
+from broker.wire.settings import Overflow, QueueSettings
 
 Headers: TypeAlias = Callable[[], Mapping[str, object]]
 """A function that returns a message's headers, so that they are decoded only when needed."""
@@ -324,6 +325,8 @@ class VirtualHost:
             policy = self.policies.of_queue(record.name)
             name = "" if policy is None else policy.name
             settings = settings_under(record.arguments, policy, has_limits=has_limits)
+            if record.name == UNROUTABLE_TASKS and not _sets_overflow(record, policy):
+                settings = msgspec.structs.replace(settings, overflow=int(Overflow.REJECT_PUBLISH))
             if record.name in self.paused:
                 settings = msgspec.structs.replace(settings, paused=True)
             if not record.owner and (rules := rules_of(record.vhost)):
@@ -362,3 +365,8 @@ def new_vhost(name: str) -> VirtualHost:
             for exchange, kind in PREDECLARED.items()
         }
     )
+
+
+def _sets_overflow(record: QueueRecord, policy: PolicyRecord | None) -> bool:
+    is_in_policy = policy is not None and "overflow" in policy.settings
+    return is_in_policy or "x-overflow" in (record.arguments or ())

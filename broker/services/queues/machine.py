@@ -34,7 +34,7 @@ from broker.services.queues.waiting import FETCHER_ID, PRIORITY_MASK, SINCE_SHIF
 from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.base import Command
-from broker.wire.features import Feature
+from broker.wire.features import Feature, Release
 from broker.wire.pressure import QUEUE
 from broker.wire.pressure import REMOVED as REMOVED_TASKS
 from broker.wire.queues import (
@@ -521,7 +521,10 @@ class QueueMachine(Machine):
         call = options.unique
         if call is not None and isinstance(queue, UniqueQueue) and queue.has_copy(call.hash):
             return ""
-        return queue.overflow_error()
+        text = queue.overflow_error()
+        if text and queue.name == c.UNROUTABLE_TASKS and self._context.features >= Release.V0_6:
+            return f"the task matches no binding, and cannot be kept in '{queue.name}': {text}"
+        return text
 
     def _settle(self, command: c.Settle) -> Refusal | None:
         if command.outcome not in _OUTCOMES:

@@ -171,13 +171,15 @@ class PublishPlanner:
             text = f"there is no exchange '{operation.exchange}' in virtual host '{caller.vhost}'"
             raise plans.OperationRefused(Code.NOT_FOUND, text)
         self._counters.unroutable += 1
-        if operation.mandatory:
+        source = self._topology.exchange(caller.vhost, operation.exchange)
+        # These exchanges serve whoever has subscribed, which may be no queue at all.
+        is_optional = source is not None and source.kind in ("fanout", "topic")
+        if operation.mandatory or (operation.expects_queue and not is_optional):
             text = (
                 f"no queue matches routing key '{operation.routing_key}' on exchange "
                 f"'{operation.exchange}'; declare and bind a queue first"
             )
             raise plans.OperationRefused(Code.NO_ROUTE, text)
-        source = self._topology.exchange(caller.vhost, operation.exchange)
         is_task = "key" in (operation.options or ())
         if not (is_task and operation.exchange) or source is None or source.kind == "fanout":
             return p.Confirmed((operation.seq,))

@@ -113,6 +113,8 @@ class QueueReconciler:
         for record in self._topology.queues():
             if record.shard == shard.number and not queues.has_queue(record.id):
                 self.create(record)
+            elif record.shard == shard.number and record.name == c.UNROUTABLE_TASKS:
+                self._update_overflow(shard, record)
         self.configure(shard)
         self._unused.update(queues.unused_queues())
 
@@ -165,6 +167,14 @@ class QueueReconciler:
                 wanted := topology.effective_settings(record).settings
             ):
                 shard.submit(c.Configure(record.id, wanted, newest))
+
+    def _update_overflow(self, shard: Shard | MemoryShard, record: QueueRecord) -> None:
+        """Correct a queue of unroutable tasks to which an earlier release gave another default."""
+        settings, index = shard.machine[QueueMachine].view.settings(record.id)
+        wanted = self._topology.effective_settings(record).settings
+        # No policy has changed, so date the settings by the last entry that they reflect.
+        if settings.overflow != wanted.overflow and index < self._cluster.shard_zero.applied:
+            shard.submit(c.Configure(record.id, wanted, self._cluster.shard_zero.applied))
 
     # --- unused queues --------------------------------------------------------------------
 

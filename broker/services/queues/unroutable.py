@@ -19,7 +19,10 @@ from broker.wire.base import convert_struct
 from broker.wire.peers import ConfirmRecord, ReplyRecord
 
 BOUNDS: Final = {"x-max-length": 10_000, "x-max-length-bytes": 128 << 20}
-"""Beyond either bound, the oldest tasks of the lowest priority are dropped."""
+"""At either bound, new tasks are rejected.
+
+That is this queue's default `overflow`. An argument would conflict with its existing declarations.
+"""
 
 
 def as_kept(publish: p.Publish) -> p.Publish:

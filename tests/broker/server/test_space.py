@@ -79,7 +79,7 @@ def test_messages_are_rejected_until_results_expire_and_none_is_evicted():
 
 
 @pytest.mark.slow
-def test_old_results_are_evicted_before_anything_is_rejected():
+def test_oldest_results_are_evicted_only_to_store_newer_ones():
     cluster = SmallDisks()
     client = producer(cluster)
     full = fill_with_results(cluster, client)

@@ -9,8 +9,10 @@ from celery.exceptions import TaskRevokedError
 from celery.exceptions import TimeoutError as StillPending
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
+from kombu.exceptions import OperationalError
 
 from broker.client.queues.selection import redrive
+from broker.errors import NoRoute
 from broker.services.queues.unroutable import BOUNDS
 from broker.wire.queues import UNROUTABLE_TASKS
 from kombu_transport import task_state
@@ -61,15 +63,33 @@ def test_only_plain_unroutable_tasks_are_kept(site, app):
     assert [each["name"] for each in site.client.inspect("queues")] == ["feeds"]
 
 
-def test_oldest_unroutable_tasks_are_dropped_and_counted(site, app):
-    oldest = app.send_task("early", queue="feeds", routing_key="typo")
+def test_full_queue_of_unroutable_tasks_rejects_new_ones(site, app):
+    task = call(app, "early").set(queue="feeds", routing_key="typo")
+    oldest = task.delay()
     with site.client.pipeline() as pipeline:
-        for key in range(BOUNDS["x-max-length"]):
+        for key in range(1, BOUNDS["x-max-length"]):
             pipeline.publish(b"task", "tasks", "typo", options={"key": key})
+    for workflow in (task, group([task] * 2, app=app)):
+        with pytest.raises(OperationalError, match=UNROUTABLE_TASKS):
+            workflow.delay()
     assert site.cluster.queue(UNROUTABLE_TASKS).ready == BOUNDS["x-max-length"]
-    assert not site.client.find_tasks([oldest.id])[oldest.id]
-    node = site.cluster.nodes[0]
-    eventually(lambda: node.metric("raftmq_unroutable_dropped_total") == 1, 10, "the count")
+    assert site.client.find_tasks([oldest.id])[oldest.id]
+
+
+def test_client_reports_unroutable_message_except_on_fanout_and_topic_exchanges(site):
+    client = site.start().client
+    for kind in ("direct", "headers", "fanout", "topic"):
+        client.declare_exchange(kind, kind)
+    for exchange in ("", "direct", "headers"):
+        with pytest.raises(NoRoute):
+            client.publish(b"order", exchange, "typo")
+        with pytest.raises(NoRoute), client.pipeline() as pipeline:
+            pipeline.publish(b"order", exchange, "typo")
+        client.publish(b"order", exchange, "typo", mandatory=False)
+    for exchange in ("fanout", "topic"):
+        client.publish(b"news", exchange, "typo")
+        with pytest.raises(NoRoute):
+            client.publish(b"news", exchange, "typo", mandatory=True)
 
 
 def short_get(result):

@@ -297,7 +297,9 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/end_to_end/test_audit.py::test_diverged_replica_stops_and_logs_recovery_steps",
             "tests/broker/core/cluster/test_replica_audit.py::test_large_state_is_audited_less_often",
         ],
-        "old results can be evicted | Kept": [
+        "old results are evicted only to store new ones | Kept": [
+            "tests/broker/server/test_space.py::test_messages_are_rejected_until_results_expire_and_none_is_evicted",
+            "tests/broker/server/test_space.py::test_oldest_results_are_evicted_only_to_store_newer_ones",
             "tests/broker/test_failure_guarantees.py::test_full_disk_keeps_exclusive_queue",
         ],
         "with a working disk | Emptied on that node": [
@@ -490,7 +492,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/broker/core/cluster/test_old_disks.py::test_node_with_lost_entries_reports_fork_and_keeps_them",
         ],
         "evicts the oldest results": [
-            "tests/broker/server/test_space.py::test_old_results_are_evicted_before_anything_is_rejected",
+            "tests/broker/server/test_space.py::test_oldest_results_are_evicted_only_to_store_newer_ones",
         ],
         "which fails their tasks": [
             "tests/broker/core/sessions/test_admission.py::test_more_kinds_of_operation_are_rejected_as_follower_disk_fills",

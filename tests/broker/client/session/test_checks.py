@@ -38,7 +38,7 @@ MISTAKES: dict[str, Callable[[Client, Any], Any]] = {
     "exclusive": lambda _, channel: channel.consume("q", exclusive=None),
     "prefetch": lambda _, channel: channel.set_prefetch(1.5),
     "priority": lambda client, _: client.publish(b"", "", "q", priority=7.5),  # type: ignore[arg-type]
-    "mandatory": lambda client, _: client.publish(b"", "", "q", mandatory=None),  # type: ignore[arg-type]
+    "mandatory": lambda client, _: client.publish(b"", "", "q", mandatory="yes"),  # type: ignore[arg-type]
     "routing_key": lambda client, _: client.publish(b"", "", "\ud800"),
     "options": lambda client, _: client.publish(b"", "", "q", options={"ttl_ms": HUGE}),
     "priority: true": lambda client, _: client.publish(b"", "", "q", priority=True),
