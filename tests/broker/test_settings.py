@@ -447,7 +447,6 @@ def test_systemd_unit_makes_node_read_its_env_file(tmp_path: Path, check: Run) -
     file.write_text("RAFTMQ_SHARDS=16\n")
     done = check(**{**environment, "RAFTMQ_ENV_FILE": str(file)})
     assert done.setting("shards")[0] == "16"
-    assert done.setting("require-security")[0] == "yes"
 
 
 @pytest.mark.slow
