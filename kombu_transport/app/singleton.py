@@ -6,7 +6,8 @@ If the lock is busy when a task is delivered, the `on_running` option determines
     "skip"     the task is marked as REVOKED immediately
     "reject"   the task is rejected, which dead-letters it
 
-A task is always republished if the lock is held by a crashed run of the same task.
+A task is always republished if the lock is held by a crashed run of the same task. Any other call
+in a worker, as from `chunks`, waits for the lock, unless the holder itself makes it.
 
 The lock is held while the task's function runs, and the task can pass its fencing token to services
 that check tokens (`docs/guides/locks.md`). If the process dies, the lock is released when its lease
@@ -17,49 +18,46 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
+import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from functools import partial
-from typing import Any, Final, NoReturn
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial, wraps
+from typing import Any, cast
 
-from celery import Task, states
-from celery.exceptions import Ignore, Reject, TaskRevokedError
-from kombu import Queue
-from kombu.exceptions import OperationalError
+from celery import Task, signals
+from celery._state import get_current_worker_task
 
-from broker.client import LockView
 from broker.client.cache.memoized import Key, name_of_call
 from broker.client.locks.lock import Lock
 from broker.client.scopes import scoped_name
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import (
     ConfigError,
-    LockError,
-    LockLost,
-    LockTimeout,
-    PreconditionFailed,
-    Refused,
-    ResourceExhausted,
-    Unavailable,
 )
-from broker.wire.locks import VerifyLock
+from broker.system.native_threads import thread_ids
 from broker.wire.redaction import MASK
 from broker.wire.secret_locks import SECRET_NOTE, is_secret
-from broker.wire.unique import RESENT, UNIQUE
+from kombu_transport.app.singleton_locks import (
+    ON_RUNNING,
+    acquire_in_slot,
+    acquire_or_abort,
+    hiding_name,
+    release_after_success,
+    release_lock,
+)
 from kombu_transport.app.unique import names_in_key
-from kombu_transport.config.options import SILENCE_GRACE_S, limits_reconnecting
-from kombu_transport.envelope import DEDUPLICATION_ID
-from kombu_transport.errors import is_permanent
-from kombu_transport.message import QUEUE_PROPERTY
+from kombu_transport.config.options import limits_reconnecting
 from kombu_transport.publishing.argument_policy import task_policy
 from kombu_transport.publishing.secret_values import mask_values
-from kombu_transport.reconnection import wait_until_stopping
-from kombu_transport.runtime.locks import get_app_link, get_lock_client
+from kombu_transport.runtime.async_runs import Process
+from kombu_transport.runtime.locks import get_app_link
+from kombu_transport.runtime.task_threads import acts_for_task
 from kombu_transport.runtime.tenants import scope_of_call
+from kombu_transport.runtime.thread_parents import HAS_ENDED, HOLDS, current_holds
 from kombu_transport.runtime.thread_state import as_current_task
-from kombu_transport.worker.recording.ignored_results import is_result_ignored
+from kombu_transport.runtime.which_broker import is_raftmq_app
+from kombu_transport.worker.deploys.signatures import DECLARED_RUN, declared_run
 
 # --- Lock names ---
 #
@@ -93,216 +91,42 @@ def _reveals_arguments(task: Any, name: str, args: Any, kwargs: Any) -> bool:
     )
 
 
-def _describe(task: Any, lock: Lock) -> str:
-    return f"lock {MASK if task.request.get(_IS_SECRET) else lock.name} in domain {lock.domain}"
-
-
-@contextmanager
-def _hiding_secret_name(request: Any) -> Iterator[None]:
-    """Mask the name in lock errors, because the client applies only the default secret names."""
-    try:
-        yield
-    except LockError as error:
-        if request.get(_IS_SECRET):
-            for each in (error, error.__context__):
-                if isinstance(each, LockError):
-                    each.args = (str(each).replace(repr(each.name), repr(MASK)),)
-        raise
-
-
-# --- Acquiring the lock and applying `singleton_on_running` ---
-#
-# If the lock cannot be acquired, the outcome depends on the cause:
-#
-# - An earlier run of this task holds the lock: the task is republished.
-# - Another task holds the lock: the task is republished, skipped or rejected, as configured.
-# - The cluster has reached its lock limit: the task is republished.
-# - The cluster is unavailable: the task waits. If the worker shuts down meanwhile, the task is
-#   requeued with `acks_late`, and otherwise fails.
-#
-# A task is republished with the same id and a countdown before its current message is acknowledged.
-# A task must never be skipped because of its own earlier run, or it would be lost whenever its
-# worker crashes. To detect that case, the lock's note starts with the holder's task id.
-
-
-logger = logging.getLogger(__name__)
-
-TRIES_HEADER: Final = "x-singleton-tries"
-"""Header that counts how many times the task has been republished to wait for its lock."""
-
-ACQUIRE_ATTEMPTS: Final = 5
-"""Maximum number of attempts to acquire a task's lock in one run.
-
-Another attempt is needed only if a busy lock is released before its holder can be looked up.
-"""
-
-
-def acquire_or_abort(task: Any, lock: Lock, began: float) -> bool:
-    """Acquire the task's lock, or raise the Celery exception that aborts this run.
-
-    Return False if the cluster is unavailable, and the caller should try again with a new lock.
-    """
-    try:
-        view = _acquire(task, lock)
-    except Unavailable as error:
-        if _pause_in_outage(began):
-            return False
-        if task.acks_late:
-            # The task has not run yet, so it is safe to have it redelivered once the broker is
-            # reachable again.
-            raise Reject(f"cannot acquire this task's lock: {error}", requeue=True) from error
-        raise
-    except ResourceExhausted as error:
-        _republish(task, str(error))
-    request = task.request
-    if view is None:
-        if request.headers and TRIES_HEADER in request.headers:
-            # Reset the count so that a retry starts from 0.
-            request.headers = {k: v for k, v in request.headers.items() if k != TRIES_HEADER}
-        return True
-    holders = [one.note for one in view.holders]
-    who = f"{_describe(task, lock)} is held by {', '.join(holders) or 'another task'}"
-    if any(note.partition(" ")[0] == request.id for note in holders):
-        _republish(task, f"an earlier run of this task still holds the lock: {who}")
-    if max(view.limit, 1) != task.singleton_limit:
-        # Workers running an older version of the task may use a different limit, which must not
-        # cause a task to be skipped.
-        _republish(task, f"{who}, with a limit of {max(view.limit, 1)}")
-    return ON_RUNNING[task.singleton_on_running](task, who)
-
-
-def _pause_in_outage(began: float) -> bool:
-    """Sleep until the next attempt and return True, unless a stopping worker has waited enough."""
-    time.sleep(seconds := wait_until_stopping(began, SILENCE_GRACE_S))
-    return seconds > 0
-
-
-def _release_after_success(app: Any, lock: Lock) -> None:
-    """Release the lock. Raise `LockLost` if another task may have held it during the run."""
-    token = lock.token
-    try:
-        lock.check()
-    except LockLost:
-        # Verify first, because a release leaves no trace of the grant.
-        if not _is_uncontested(app, lock, token):
-            raise
-        with suppress(LockLost, Unavailable):
-            release_lock(lock, None)
-        return
-    try:
-        release_lock(lock, None)
-    except (LockLost, Unavailable) as error:
-        # The lease was valid throughout the run, so only an operator can have ended the hold.
-        if isinstance(error, LockLost) and error._is_broken:
-            raise
-
-
-def _is_uncontested(app: Any, lock: Lock, token: int) -> bool:
-    began = time.monotonic()
-    while True:
-        try:
-            client = get_lock_client(app)
-            return bool(
-                client.call(lambda seq: VerifyLock(seq, lock.domain, lock.name, token), None)
-            )
-        except Refused:  # a rolling upgrade is in progress
-            return False
-        except Unavailable:
-            if not _pause_in_outage(began):
-                return False
-
-
-def release_lock(lock: Lock, error: BaseException | None) -> None:
-    """Release the lock if it is held.
-
-    Raises `LockLost` if the lock was lost while the task ran, unless the task itself raised an
-    exception, which is passed as `error`.
-    """
-    if lock.token:
-        lock.__exit__(type(error) if error is not None else None, error, None)
-
-
-def _acquire(task: Any, lock: Lock) -> LockView | None:
-    """Try to acquire the lock. Return None on success, otherwise the lock's current state."""
-    for look in range(ACQUIRE_ATTEMPTS):
-        try:
-            lock.acquire() if look == 0 else lock.acquire(0)
-            return None
-        except PreconditionFailed:
-            pass  # the current holders use a different limit
-        except LockTimeout:
-            pass
-        view = get_lock_client(task.app).locks.show(lock.name, lock.domain)
-        if view is not None and (view.held or view.waiting):
-            return view
-    return _republish(task, f"{_describe(task, lock)} has not been granted yet")
-
-
-def _republish(task: Any, why: str) -> NoReturn:
-    request = task.request
-    tries = request.get(TRIES_HEADER) or 0
-    most = task.singleton_countdown_max
-    pause = min(task.singleton_countdown * 2.0 ** min(tries, 30), most)
-    headers = {**request.as_execution_options()["headers"], TRIES_HEADER: tries + 1}
-    # The same task is being republished, so the broker must not deduplicate it.
-    headers.pop(DEDUPLICATION_ID, None)
-    if UNIQUE in headers:
-        headers[RESENT] = True
-    again = task.signature_from_request(
-        request, countdown=pause, retries=request.retries, headers=headers
-    )
-    if name := (request.properties or {}).get(QUEUE_PROPERTY):
-        # Bypass the original exchange, which may copy the task to several queues on every attempt.
-        queue = name if name in task.app.amqp.queues else Queue(name, no_declare=True)
-        again.set(queue=queue, exchange="", exchange_type="direct", routing_key=name)
-    try:
-        again.apply_async(add_to_parent=False)
-    except OperationalError as error:
-        if is_permanent(error):
-            raise
-        raise Reject(
-            f"cannot republish this task to run it later: {error}", requeue=True
-        ) from error
-    logger.info("Task %s[%s] will try again in %g s: %s", task.name, request.id, pause, why)
-    raise Ignore(why)
-
-
-def _skip(task: Any, why: str) -> NoReturn:
-    request = task.request
-    # Unlike `mark_as_revoked`, this also gives the rest of the chain a final state.
-    task.backend.mark_as_failure(
-        request.id,
-        TaskRevokedError(f"skipped: {why}"),
-        request=request,
-        store_result=not is_result_ignored(task),
-        call_errbacks=False,
-        state=states.REVOKED,
-    )
-    logger.info("Task %s[%s] skipped: %s", task.name, request.id, why)
-    raise Ignore(why)
-
-
-def _reject(task: Any, why: str) -> NoReturn:
-    raise Reject(f"this task is already running: {why}", requeue=False)
-
-
-ON_RUNNING: Final[dict[str, Callable[[Any, str], NoReturn]]] = {
-    "wait": _republish,
-    "skip": _skip,
-    "reject": _reject,
-}
-
-
 NOTE_BYTES_MAX = 240
-_LOCK = "singleton_lock"
-"""Name of the request attribute that stores the lock."""
-_IS_SECRET = "singleton_hides_key"
+
+
+@dataclass(eq=False)
+class _Hold:
+    """One call of a singleton task, as the calls that it makes see it."""
+
+    task: Any
+    request: Any
+    place: tuple[str, str]  #: the lock's domain and name
+    is_secret: bool
+    lock: Lock | None = None  #: None once the call has ended
+    is_in_function: bool = False  #: False while only the `__call__` methods of base classes run
+
+
+def _open_holds() -> list[_Hold]:
+    """Return the calls on whose behalf this code runs, the innermost first."""
+    return [each for each in reversed(current_holds()) if each.lock is not None]
+
+
+class _Process:
+    is_worker = False  #: a test's worker runs in a thread, and does not count
+
+
+def _note_worker(sender: Any, **_: object) -> None:
+    command_line = sys.modules.get("celery.apps.worker")
+    _Process.is_worker |= command_line is not None and isinstance(sender, command_line.Worker)
+
+
+signals.worker_init.connect(_note_worker)
 
 
 class SingletonTask(Task):
     """Base class for singleton tasks: `@app.task(base=SingletonTask, singleton_key="user")`.
 
-    A task that is called directly or applied eagerly runs without a lock.
+    In a worker, a direct or eager call waits for the lock. Elsewhere, it runs without one.
     """
 
     abstract = True
@@ -350,87 +174,150 @@ class SingletonTask(Task):
         # Celery uses `base` instead of the application's task class, which adds, for example,
         # Flask's context. The application of a shared task is not known before this point.
         if cls.__bases__ == (SingletonTask,) and (app := vars(cls).get("app")) is not None:
-            return object.__new__(_combined(cls, app.Task))
-        return object.__new__(cls)
+            cls = _combined(cls, app.Task)
+        task = object.__new__(cls)
+        if not inspect.isdatadescriptor(inspect.getattr_static(cls, "run")):
+            task.run = _locking_run(task)
+        return task
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        request = self.request
-        run = self._wrapped_call()
-        if request.called_directly or request.is_eager or request.get(_LOCK) is not None:
-            return run(*args, **kwargs)
-        result = self._call_with_lock(partial(run, *args, **kwargs), args, kwargs)
+        call = self._wrapped_call()
+        if inspect.iscoroutinefunction(declared_run(self)) and not self._is_delivered():
+            return call(*args, **kwargs)  # `run` takes the lock, whoever awaits its coroutine
+        return self._call(call, args, kwargs)
+
+    def _call(self, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        request, is_delivered = self.request, self._is_delivered()
+        in_worker = _Process.is_worker or acts_for_task()
+        if not (is_delivered or (in_worker and is_raftmq_app(self.app))):
+            return call(*args, **kwargs)
+        locked = partial(self._call_with_lock, args=args, kwargs=kwargs, is_delivered=is_delivered)
+        if inspect.iscoroutinefunction(declared_run(self)) and not is_delivered:
+            result = call(*args, **kwargs)  # nothing runs yet, so there is no need to block a loop
+        else:
+            result = locked(partial(call, *args, **kwargs))
         if not inspect.iscoroutine(result):
             return result
-        later: Any = self._await_with_lock(result, request, args, kwargs)
+        later: Any = self._await_with_lock(result, as_current_task(self, request)(locked))
         later.__qualname__ = result.__qualname__
         return later
 
-    async def _await_with_lock(self, body: Any, request: Any, args: Any, kwargs: Any) -> Any:
+    def _is_delivered(self) -> bool:
+        """Return whether a call that starts now is the one for which a message was delivered."""
+        request = self.request
+        if request.called_directly or request.is_eager or hasattr(request, HAS_ENDED):
+            return False
+        if self.request_stack.top is None:  # celery-aio-pool leaves the last request in place
+            active = getattr(sys.modules.get("celery.worker.state"), "active_requests", ())
+            if all(each.id != request.id for each in active):
+                return False
+        return self._own_hold() is None
+
+    def _entering_hold(self) -> _Hold | None:
+        """Return the call of this task that has its lock, but has yet to enter the function."""
+        hold = next(iter(_open_holds()), None)
+        return hold if hold and hold.task is self and not hold.is_in_function else None
+
+    async def _await_with_lock(self, body: Any, locked: Callable[..., Any]) -> Any:
         """Take the lock again for a body that a pool such as celery-aio-pool runs afterward."""
         loop = asyncio.get_running_loop()
 
         def wait_for_body() -> Any:
+            _open_holds()[0].is_in_function = True
             return asyncio.run_coroutine_threadsafe(body, loop).result()
 
-        locked = as_current_task(self, request)(self._call_with_lock)
         try:
-            return await asyncio.to_thread(locked, wait_for_body, args, kwargs)
+            return await asyncio.to_thread(locked, wait_for_body)
         finally:
             if inspect.getcoroutinestate(body) == inspect.CORO_CREATED:  # the lock was busy
                 body.close()
 
-    def _call_with_lock(self, call: Callable[[], Any], args: Any, kwargs: Any) -> Any:
-        request = self.request
-        lock, began = self._singleton_lock(args, kwargs), time.monotonic()
+    def _call_with_lock(
+        self, call: Callable[[], Any], *, args: Any, kwargs: Any, is_delivered: bool
+    ) -> Any:
+        hold = self._new_hold(args, kwargs)
+        outer = next((each.lock for each in _open_holds() if each.place == hold.place), None)
+        token = HOLDS.set((*current_holds(), hold))
         try:
-            while not acquire_or_abort(self, lock, began):
-                lock = self._singleton_lock(args, kwargs)  # its client may have failed
-            setattr(request, _LOCK, lock.latest())  # a coroutine can check it in another thread
+            if outer is None:
+                return self._call_as_holder(hold, call, is_delivered)
+            hold.lock = outer
+            return call()
+        finally:
+            hold.lock = hold.request = None  # threads can outlive the call
+            HOLDS.reset(token)
+
+    def _call_as_holder(self, hold: _Hold, call: Callable[[], Any], is_delivered: bool) -> Any:
+        if Process.thread == thread_ids()[0]:
+            raise ConfigError(
+                f"a coroutine cannot call singleton task {self.name} directly or eagerly, because "
+                "waiting for the lock blocks the event loop. Await `run_sync(task, ...)` from "
+                "raftmq.aio"
+            )
+        shown = MASK if hold.is_secret else hold.place[1]
+        acquire = partial(acquire_or_abort, shown_name=shown) if is_delivered else acquire_in_slot
+        lock, began = self._singleton_lock(hold), time.monotonic()
+        try:
+            with hiding_name(hold.is_secret):
+                while not acquire(self, lock, began):
+                    lock = self._singleton_lock(hold)  # its client may have failed
+            hold.lock = lock.latest()  # a coroutine can check it in another thread
             result = call()
-            with _hiding_secret_name(request):
-                _release_after_success(self.app, lock)
+            with hiding_name(hold.is_secret):
+                release_after_success(self.app, lock)
         except BaseException as error:
             # A time limit can interrupt any statement above, and the lock must still be released.
             release_lock(lock, error)
             raise
-        finally:
-            setattr(request, _LOCK, None)
         return result
 
     @property
     def lock_token(self) -> int:
         """Fencing token of the running task's lock, or 0. Later holders get higher tokens."""
-        lock: Lock | None = self.request.get(_LOCK)
-        return 0 if lock is None else lock.token
+        hold = self._own_hold()
+        return 0 if hold is None or hold.lock is None else hold.lock.token
 
     def check_lock(self) -> int:
         """Return the fencing token, or raise `LockLost` if the lock may no longer be held.
 
         The check does not block. Call it before each external side effect.
         """
-        lock: Lock | None = self.request.get(_LOCK)
-        with _hiding_secret_name(self.request):
-            return 0 if lock is None else lock.check()
+        if (hold := self._own_hold()) is None or (lock := hold.lock) is None:
+            return 0
+        with hiding_name(hold.is_secret):
+            return lock.check()
 
-    def _singleton_lock(self, args: Any, kwargs: Any) -> Lock:
-        name = key_of(self.singleton_key, self.run, args, kwargs)
-        request = self.request
+    def _own_hold(self) -> _Hold | None:
+        return next((each for each in _open_holds() if each.task is self), None)
+
+    def _new_hold(self, args: Any, kwargs: Any) -> _Hold:
+        if (dump := getattr(self, "_dump_pydantic_arguments", None)) is not None:
+            args, kwargs = dump(args, kwargs)  # as in a message
+        name = key_of(self.singleton_key, declared_run(self), args, kwargs)
+        is_secret = _reveals_arguments(self, name, args, kwargs)
+        if not self.singleton_across_tenants:
+            # A call that the task makes has its request too, but may be for another tenant.
+            is_nested = any(each.request is self.request for each in _open_holds())
+            scope = scope_of_call(self.app, {} if is_nested else self.request.headers or {})
+            name = scoped_name(name, scope, LOCK_NAME_BYTES_MAX)
+        domain = truncate_name(self.singleton_name or self.name)
+        return _Hold(self, self.request, (domain, name), is_secret)
+
+    def _singleton_lock(self, hold: _Hold) -> Lock:
+        domain, name = hold.place
+        request = (get_current_worker_task() or self).request
         note = f"{request.id} {request.hostname}".encode()[:NOTE_BYTES_MAX].decode(
             "utf-8", "ignore"
         )
-        if _reveals_arguments(self, name, args, kwargs):
-            setattr(request, _IS_SECRET, True)
+        if hold.is_secret:
             note += SECRET_NOTE
-        if not self.singleton_across_tenants:
-            scope = scope_of_call(self.app, request.headers or {})
-            name = scoped_name(name, scope, LOCK_NAME_BYTES_MAX)
         link = get_app_link(self.app, "locks")
         link.serves_tasks = not limits_reconnecting(self.app.conf.broker_transport_options)
         client = link.client()
         how: dict[str, Any] = {
             "ttl": self.singleton_ttl,
             "wait": self.singleton_wait,
-            "domain": truncate_name(self.singleton_name or self.name),
+            "domain": domain,
             "note": note,
             # Wait for the release to be confirmed, or the next task could be skipped because of a
             # run that has already finished.
@@ -449,6 +336,29 @@ class SingletonTask(Task):
             if "__call__" in vars(kind):
                 return vars(kind)["__call__"].__get__(self)  # type: ignore[no-any-return]
         return self.run  # type: ignore[no-any-return]
+
+
+def _locking_run(task: SingletonTask) -> Callable[..., Any]:
+    """Return the function that replaces a task's `run`, which applications call too."""
+
+    def call_function(*args: Any, **kwargs: Any) -> Any:
+        if (hold := task._entering_hold()) is not None:
+            hold.is_in_function = True
+        run = inspect.getattr_static(type(task), "run")  # an annotation can still replace it
+        bound = run.__get__(task, type(task)) if hasattr(type(run), "__get__") else run
+        return bound(*args, **kwargs)
+
+    @wraps(declared := task.run)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        if task._entering_hold() is not None:
+            return call_function(*args, **kwargs)
+        return task._call(call_function, args, kwargs)
+
+    vars(run).pop("__signature__", None)  # that of an unbound function, which includes `self`
+    vars(run)[DECLARED_RUN] = declared
+    if inspect.iscoroutinefunction(declared):
+        cast(Any, inspect).markcoroutinefunction(run)
+    return run
 
 
 def _combined(first: type, second: type) -> Any:

@@ -25,6 +25,7 @@ from broker.wire.unique import (
     unique_headers,
 )
 from kombu_transport.publishing.router_headers import with_headers
+from kombu_transport.worker.deploys.signatures import declared_run
 
 
 def unique(
@@ -67,7 +68,7 @@ def unique(
 
     def unique_id(self: Any, /, *args: Any, **kwargs: Any) -> str:
         """Return the unique ID of a call with these arguments."""
-        call = name_of_call("key", key, self.run, args, kwargs)
+        call = name_of_call("key", key, declared_run(self), args, kwargs)
         separator = ":" if callable(key) else ""
         return truncate_with_hash(f"{prefix}{name or self.name}{separator}{call}", ID_BYTES_MAX)
 

@@ -13,12 +13,17 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any, Final
 
 HAS_ENDED: Final = "raftmq_has_ended"
 """The request attribute that is set when the task's function has returned or raised."""
 
+HOLDS: Final[ContextVar[tuple[Any, ...]]] = ContextVar("raftmq_holds", default=())
+"""The calls of singleton tasks that this context is in. Threads inherit them too."""
+
+_INHERITED_HOLDS: Final = "_raftmq_holds"
 _PARENT: Final = "_raftmq_parent"  #: a thread's weak reference to a request, or None
 _SERVES_TASKS: Final = "_raftmq_serves_tasks"
 
@@ -31,11 +36,22 @@ def pass_on_parent(thread: threading.Thread, /) -> None:
     """Let a thread that is about to start inherit the caller's task."""
     if (parent := _reference()) is not None:
         setattr(thread, _PARENT, parent)
+    if holds := current_holds():
+        _Process.has_parents = True
+        setattr(thread, _INHERITED_HOLDS, holds)
+
+
+def current_holds() -> tuple[Any, ...]:
+    """Return `HOLDS`, or else its value where this thread's work was started."""
+    if (holds := HOLDS.get()) or not _Process.has_parents:
+        return holds
+    return getattr(threading.current_thread(), _INHERITED_HOLDS, ())
 
 
 def forget_parent() -> None:
     """Keep the calling thread, which serves many tasks, from acting for the one that started it."""
     setattr(threading.current_thread(), _PARENT, None)
+    setattr(threading.current_thread(), _INHERITED_HOLDS, ())
 
 
 def submitting_with_parent(submit: Callable[..., Any], _: object) -> Callable[..., Any]:
@@ -44,10 +60,10 @@ def submitting_with_parent(submit: Callable[..., Any], _: object) -> Callable[..
     @wraps(submit)
     def submit_with_parent(executor: Any, call: Any, /, *args: Any, **options: Any) -> Any:
         parent = _reference()
-        is_affected = parent is not None or hasattr(executor, _SERVES_TASKS)
+        is_affected = parent is not None or current_holds() or hasattr(executor, _SERVES_TASKS)
         if is_affected and not _pickles_calls(executor):
             setattr(executor, _SERVES_TASKS, True)
-            call = partial(_call_with_parent, parent, call)
+            call = partial(_call_with_parent, parent, current_holds(), call)
         return submit(executor, call, *args, **options)
 
     return submit_with_parent
@@ -57,8 +73,11 @@ def _pickles_calls(executor: Any) -> bool:
     return any(kind.__name__ == "InterpreterPoolExecutor" for kind in type(executor).__mro__)
 
 
-def _call_with_parent(parent: Any, call: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+def _call_with_parent(
+    parent: Any, holds: object, call: Callable[..., Any], /, *args: Any, **options: Any
+) -> Any:
     setattr(threading.current_thread(), _PARENT, parent)
+    setattr(threading.current_thread(), _INHERITED_HOLDS, holds)
     return call(*args, **options)
 
 

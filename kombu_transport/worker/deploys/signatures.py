@@ -14,6 +14,8 @@ from broker.system.signatures import UNKNOWN_SIGNATURE, read_signature
 from kombu_transport.internals import ARGUMENT_CHECKS
 from kombu_transport.turned_off import turn_off
 
+DECLARED_RUN: Final = "raftmq_declared_run"
+"""The attribute in which a wrapper of a task's `run` keeps the original."""
 _DEFAULT_STRATEGY: Final = "celery.worker.strategy:default"
 _CACHED: Final = "_raftmq_call_check"
 
@@ -66,13 +68,19 @@ def overrides_call(task: Any) -> bool:
     return application_method(type(task), "__call__") is not Task.__call__
 
 
+def declared_run(task: Any) -> Any:
+    """Return a task's `run` without the wrappers of `autoretry_for` and of a singleton task."""
+    run = getattr(task, "_orig_run", task.run)
+    return getattr(run, DECLARED_RUN, run)
+
+
 def _build_check(task: Any) -> CallCheck:
     if hasattr(task, "raftmq_call_check"):
         own: CallCheck = task.raftmq_call_check()
         return own
     if not task.typing or task.Strategy != _DEFAULT_STRATEGY:
         return _UNCHECKED
-    run = getattr(task, "_orig_run", task.run)  # `autoretry_for` replaces `run`
+    run = declared_run(task)
     validated = _unwrap_pydantic(run)
     if validated is None and _has_exact_header(task):
         # `apply_async` has made the same check, which is faster than binding a signature.

@@ -398,7 +398,7 @@ def test_rescheduled_task_is_not_deduplicated_against_itself(
     assert lines(path, "begins") == [1, 2, 4]
 
 
-def test_direct_and_eager_calls_take_no_lock(tmp_path: Path) -> None:
+def test_calls_outside_a_worker_take_no_lock(tmp_path: Path) -> None:
     app = Celery("none", broker="raftmq://127.0.0.1:1//", set_as_current=False)
 
     @singleton(app.task, bind=True, shared=False)
@@ -406,6 +406,7 @@ def test_direct_and_eager_calls_take_no_lock(tmp_path: Path) -> None:
         return number, self.lock_token, self.check_lock()
 
     assert task(7) == (7, 0, 0)
+    assert task.run(7) == (7, 0, 0)
     assert task.apply([8]).get() == (8, 0, 0)
 
 

@@ -69,4 +69,4 @@ def render(schema, invoice, version):
 
 @singleton(app.task, bind=True)
 def lock_name(self):
-    return self.request.singleton_lock.name
+    return self._own_hold().lock.name

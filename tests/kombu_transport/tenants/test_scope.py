@@ -94,11 +94,11 @@ def test_locks_and_deduplication_change_only_with_a_scope(app, raftmq_worker, ha
 
     @singleton(app.task, bind=True, shared=False)
     def own(self, invoice):
-        return self.request.singleton_lock.name
+        return self._own_hold().lock.name
 
     @singleton(app.task, bind=True, shared=False, across_tenants=True)
     def common(self, invoice):
-        return self.request.singleton_lock.name
+        return self._own_hold().lock.name
 
     def call(task, **headers):
         return values(

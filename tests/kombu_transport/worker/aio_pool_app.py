@@ -22,6 +22,11 @@ async def with_lock(self, name):
     return run(name)
 
 
+@app.task(name="calls singleton", shared=False)
+async def call_with_lock(name):
+    return await with_lock(name)
+
+
 @app.task(name="decorated", shared=False)
 @async_task
 async def decorated(name):

@@ -4,6 +4,7 @@ from importlib.util import find_spec
 
 import pytest
 
+from broker.client import Client
 from tests.kombu_transport.interruptions.app import FOLDER
 from tests.kombu_transport.interruptions.site import WAIT_S, Site, order
 from tests.support.celery_worker import Worker
@@ -50,6 +51,15 @@ def test_task_continues_its_chain(app, task):
 @pytest.mark.parametrize(("action", "value"), [("retry", "x"), ("replace", "x-replacement")])
 def test_retry_or_replacement_continues_its_chain(app, action, value):
     assert order(app, "then", "x", "", action).delay().get(timeout=WAIT_S) == f"after-{value}"
+
+
+def test_singleton_that_a_coroutine_calls_waits_for_its_lock(site, app):
+    app.send_task("singleton", ["delivered"]).get(timeout=WAIT_S)
+    name = '(name="called")'
+    with Client(site.url()) as client, client.lock(name, domain="singleton"):
+        result = app.send_task("calls singleton", ["called"])
+        eventually(lambda: client.locks.show(name, "singleton").waiting, WAIT_S, "the call")
+    assert result.get(timeout=WAIT_S) == "called"
 
 
 def test_failure_calls_errback(site, app):
