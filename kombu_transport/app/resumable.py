@@ -18,8 +18,16 @@ from celery import Signature, Task
 
 from broker.errors import ConfigError, ContentTooLarge, InvalidArgument
 from broker.system.signatures import read_signature
-from broker.task_model.progress import VALUE_BYTES_MAX, Checkpoint
-from kombu_transport.app.resumable_run import MEMORY, MemoryStore, Run, as_new_call, copy_call
+from broker.task_model.progress import CALL, VALUE_BYTES_MAX, Checkpoint
+from kombu_transport.app.resumable_run import (
+    MEMORY,
+    MemoryStore,
+    Run,
+    as_new_call,
+    changes_arguments,
+    copy_call,
+    without_call_header,
+)
 from kombu_transport.app.unique import is_task_decorator, reject_unique_and_resumable
 from kombu_transport.runtime.async_runs import ASYNC_MARK
 from kombu_transport.runtime.transactions import watch_transactions
@@ -28,6 +36,8 @@ from kombu_transport.worker.deploys.time_budget import mark_call_limit, mark_tas
 
 _REQUIRED: Final = {"acks_late": True, "reject_on_worker_lost": True}
 _AMOUNT_MAX: Final = 1 << 53
+_START_OVER: Final = "raftmq_start_over"
+"""The request attribute that has the argument `start_over` for as long as `retry` runs."""
 
 
 def resumable(task: Callable[..., Any], **options: Any) -> Callable[[Callable[..., Any]], Any]:
@@ -39,7 +49,7 @@ def resumable(task: Callable[..., Any], **options: Any) -> Callable[[Callable[..
     return: the task is requeued, and another worker calls it again with the same arguments.
 
     A retry continues from the last checkpoint, unless you call `self.retry(start_over=True)`. A
-    retry that changes the arguments logs a warning unless `start_over` is True or False.
+    retry that changes the arguments raises `InvalidArgument` unless `start_over` is True or False.
 
     Args:
         task: `app.task` or `shared_task`.
@@ -83,12 +93,13 @@ class _Methods:
         self._current: ContextVar[Run | None] = ContextVar("raftmq_run", default=None)
 
     def attributes(self) -> dict[str, Any]:
-        methods = {
+        methods: dict[str, Callable[..., Any]] = {
             "__call__": self._call,
             "apply_async": self._apply_async,
             "checkpoint": self._checkpoint,
             "retry": self._retry,
             "replace": self._replace,
+            "signature_from_request": self._signature_from_request,
         }
         attributes = {name: _as_method(method) for name, method in methods.items()}
         return {**attributes, "progress": property(self._progress), "_raftmq_methods": self}
@@ -144,14 +155,48 @@ class _Methods:
         if start_over is not None and not isinstance(start_over, bool):
             raise InvalidArgument(f"start_over is {start_over!r}; it must be True or False")
         send = partial(self.inherited(task, "retry"), *args, **options)
-        with as_new_call(task.request) if start_over else nullcontext():
-            return send() if (run := self._current.get()) is None else run.retry(send, start_over)
+        request, run = task.request, self._current.get()
+        if not request.called_directly:  # otherwise, threads share the request
+            vars(request)[_START_OVER] = start_over
+        try:
+            with as_new_call(request) if start_over else nullcontext():
+                return send() if run is None else run.retry(send, start_over)
+        finally:
+            vars(request).pop(_START_OVER, None)
 
-    def _replace(self, task: Any, /, *args: Any, **options: Any) -> Any:
-        """Replace the task, unless it has been interrupted."""
+    def _signature_from_request(
+        self,
+        task: Any,
+        /,
+        request: Any = None,
+        args: Any = None,
+        kwargs: Any = None,
+        *more: Any,
+        **options: Any,
+    ) -> Any:
+        """Return a signature that repeats the call. It resumes only with the same arguments."""
+        request = task.request if request is None else request
+        inherited = self.inherited(task, "signature_from_request")
+        build = partial(inherited, request, args, kwargs, *more, **options)
+        is_decided = vars(request).get(_START_OVER) is not None
+        if is_decided or not changes_arguments(task, request, args, kwargs):
+            return build()
+        if _START_OVER in vars(request):
+            raise InvalidArgument(
+                f"task {task.name} retries with other arguments, to which its checkpoint may not "
+                "apply: pass start_over=True or start_over=False to retry(), or in retry_kwargs"
+            )
+        with as_new_call(request):
+            return build()
+
+    def _replace(self, task: Any, /, sig: Any, *args: Any, **options: Any) -> Any:
+        """Replace the task, unless it has been interrupted. The replacement has no checkpoint."""
         if (run := self._current.get()) is not None:
             run.stop_if_interrupted()
-        return self.inherited(task, "replace")(*args, **options)
+        if CALL in (headers := sig.options.get("headers") or {}):
+            sig.set(headers={name: each for name, each in headers.items() if name != CALL})
+        with without_call_header(task.request):
+            return self.inherited(task, "replace")(sig, *args, **options)
 
 
 def _as_method(bound: Callable[..., Any]) -> Callable[..., Any]:

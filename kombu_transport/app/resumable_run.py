@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import pickle
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from copy import deepcopy
@@ -17,6 +18,7 @@ from broker.task_model.progress import CALL, Checkpoint
 from kombu_transport.publishing.groups import flush_block
 from kombu_transport.runtime.transactions import CommitGate, open_transactions, watch_transactions
 from kombu_transport.worker.deploys.checkpoints import CheckpointStore, Interrupted, StopCause
+from kombu_transport.worker.deploys.signatures import arguments_as_sent, declared_run
 
 logger = logging.getLogger("kombu_transport.app.resumable")  # its released name
 
@@ -25,10 +27,9 @@ MEMORY: Final = "raftmq_checkpoints"
 _EXITS: Final = ("SystemExit", "KeyboardInterrupt", "GreenletExit")
 """The exceptions with which pools kill a task. They are names, because greenlet is optional."""
 
-_NEW_ARGUMENTS: Final = (
-    "retries with other arguments, but keeps its position, so it may skip work: pass "
-    "start_over=True or start_over=False to retry()"
-)
+_ARGUMENTS: Final = "raftmq_arguments"
+"""The request attribute with a snapshot of the arguments, which the task may modify in place."""
+
 _CONVERTED_KEYS: Final = (
     "has a checkpoint with a dictionary key that is not a string, which self.progress returns as "
     "a string: convert it with str()"
@@ -104,7 +105,6 @@ class Run:
         self._last = Checkpoint()
         self._gate: CommitGate[Checkpoint] = CommitGate(self._save)
         self._cause: StopCause | None = None
-        self._arguments = ""
         self._warned: set[str] = set()
         self._has_offered = self._has_saved = False
         self.is_in_function = False
@@ -116,7 +116,8 @@ class Run:
     def call(self, outermost: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         """Call the task. Once it is interrupted, raise `Interrupted` however the call ends."""
         if self.is_traced:
-            self._arguments = self._describe(self._request.args, self._request.kwargs)
+            snapshot = _describe(self._task, self._request.args, self._request.kwargs)
+            vars(self._request).setdefault(_ARGUMENTS, snapshot)
         try:
             with watch_transactions(ignores_earlier=not self.is_in_worker):
                 value = outermost(*args, **kwargs)
@@ -195,21 +196,6 @@ class Run:
             self._store.pass_to_retry(signature, start_over=bool(start_over))
         elif isinstance(self._store, CheckpointStore) and start_over:
             self._store.discard()  # the retry may never run, and an operator may then retry it
-        is_changed = self._describe(signature.args, signature.kwargs) != self._arguments
-        if is_changed and start_over is None:
-            self._warn(_NEW_ARGUMENTS)
-
-    def _describe(self, args: Any, kwargs: Any) -> str:
-        """Return a snapshot of a call's arguments, which the task may go on to modify in place."""
-        arguments: object = (args, kwargs)
-        with suppress(TypeError):  # a base class can add arguments
-            bound = read_signature(self._function).bind(None, *(args or ()), **(kwargs or {}))
-            bound.apply_defaults()
-            arguments = bound.arguments
-        try:
-            return json.dumps(arguments, default=repr, skipkeys=True)
-        except Exception:  # noqa: BLE001  a pickled argument can be circular, or have any `repr`
-            return ""
 
     def _warn(self, problem: str, error: BaseException | None = None) -> None:
         if problem not in self._warned:
@@ -218,6 +204,39 @@ class Run:
             logger.log(level, "Task %s %s", self._task.name, problem, exc_info=error)
             if isinstance(self._store, MemoryStore):
                 self._store.warnings.append(f"Task {self._task.name} {problem}")
+
+
+def changes_arguments(task: Any, request: Any, args: Any, kwargs: Any) -> bool:
+    """Return whether a call differs from the request's. None stands for the request's own."""
+    before = request.get(_ARGUMENTS) or _describe(task, request.args, request.kwargs)
+    args = request.args if args is None else args
+    return _describe(task, args, request.kwargs if kwargs is None else kwargs) != before
+
+
+def _describe(task: Any, args: Any, kwargs: Any) -> str | bytes:
+    """Return a snapshot of a call's arguments that does not depend on how they were passed."""
+    args, kwargs = arguments_as_sent(task, args or (), kwargs or {})
+    arguments: object = (args, kwargs)
+    with suppress(TypeError):  # a base class can add arguments
+        bound = read_signature(declared_run(task)).bind(*args, **kwargs)
+        bound.apply_defaults()
+        arguments = bound.arguments
+    with suppress(Exception):  # a pickled argument can be circular, or have any key or `repr`
+        return json.dumps(arguments, default=repr)
+    with suppress(Exception):
+        return pickle.dumps(arguments)
+    return ascii([*map(id, args), *map(id, kwargs.values())])  # only an eager call gets here
+
+
+@contextmanager
+def without_call_header(request: Any) -> Iterator[None]:
+    """Keep a task class that passes on the request's headers from naming this call in another."""
+    headers = request.headers
+    request.headers = headers and {name: each for name, each in headers.items() if name != CALL}
+    try:
+        yield
+    finally:
+        request.headers = headers
 
 
 @contextmanager

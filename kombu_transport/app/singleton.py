@@ -23,7 +23,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial, wraps
-from typing import Any, cast
+from typing import Any
 
 from celery import Task, signals
 from celery._state import get_current_worker_task
@@ -57,7 +57,7 @@ from kombu_transport.runtime.tenants import scope_of_call
 from kombu_transport.runtime.thread_parents import HAS_ENDED, HOLDS, current_holds
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.runtime.which_broker import is_raftmq_app
-from kombu_transport.worker.deploys.signatures import DECLARED_RUN, declared_run
+from kombu_transport.worker.deploys.signatures import DECLARED_RUN, arguments_as_sent, declared_run
 
 # --- Lock names ---
 #
@@ -291,8 +291,7 @@ class SingletonTask(Task):
         return next((each for each in _open_holds() if each.task is self), None)
 
     def _new_hold(self, args: Any, kwargs: Any) -> _Hold:
-        if (dump := getattr(self, "_dump_pydantic_arguments", None)) is not None:
-            args, kwargs = dump(args, kwargs)  # as in a message
+        args, kwargs = arguments_as_sent(self, args, kwargs)
         name = key_of(self.singleton_key, declared_run(self), args, kwargs)
         is_secret = _reveals_arguments(self, name, args, kwargs)
         if not self.singleton_across_tenants:
@@ -357,7 +356,7 @@ def _locking_run(task: SingletonTask) -> Callable[..., Any]:
     vars(run).pop("__signature__", None)  # that of an unbound function, which includes `self`
     vars(run)[DECLARED_RUN] = declared
     if inspect.iscoroutinefunction(declared):
-        cast(Any, inspect).markcoroutinefunction(run)
+        inspect.markcoroutinefunction(run)
     return run
 
 

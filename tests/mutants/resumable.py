@@ -6,6 +6,7 @@ import pytest
 
 from broker.client.tasks import erase
 from kombu_transport.app import resumable_run
+from kombu_transport.app.resumable import _Methods
 from kombu_transport.app.resumable_run import MemoryStore, Run
 from kombu_transport.runtime.sqlalchemy_transactions import Watcher
 from kombu_transport.worker.deploys import time_budget
@@ -51,9 +52,9 @@ def fresh_start_keeps_position(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant(RESUMABLE_TESTS)
-def new_arguments_cause_no_warning(patch: pytest.MonkeyPatch) -> None:
+def new_arguments_keep_position(patch: pytest.MonkeyPatch) -> None:
     """A retry silently applies the old position to other arguments."""
-    edit(patch, Run, "_note_retry", "start_over is None", "False")
+    edit(patch, _Methods, "_signature_from_request", "if is_decided or", "if True or")
 
 
 @mutant(RESUMABLE_TESTS)

@@ -74,6 +74,12 @@ def declared_run(task: Any) -> Any:
     return getattr(run, DECLARED_RUN, run)
 
 
+def arguments_as_sent(task: Any, args: Any, kwargs: Any) -> tuple[Any, Any]:
+    """Return a call's arguments with Pydantic's models converted, as they are for a message."""
+    dump = getattr(task, "_dump_pydantic_arguments", None)
+    return (args, kwargs) if dump is None else dump(args, kwargs)
+
+
 def _build_check(task: Any) -> CallCheck:
     if hasattr(task, "raftmq_call_check"):
         own: CallCheck = task.raftmq_call_check()

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from celery import Celery, Task
+from celery.exceptions import Ignore
 
 from raftmq import Hold, publish_together, resumable, safe_defaults, singleton
 from tests.support.celery_app import CONFIGURATION, URL, append
@@ -17,6 +18,10 @@ from tests.support.celery_app import CONFIGURATION, URL, append
 app = Celery("resumable", broker=os.environ.get(URL), backend=os.environ.get(URL))
 safe_defaults(app, keep_failed=True)
 app.conf.update(worker_lost_wait=0.1, **json.loads(os.environ.get(CONFIGURATION, "{}")))
+
+
+def queue_of(task):
+    return task.request.delivery_info["routing_key"]
 
 
 def act(task, path, item):
@@ -32,9 +37,16 @@ def act(task, path, item):
     if action in ("crash", "poison"):
         os.kill(os.getpid(), signal.SIGKILL)
     if action == "retry":
-        raise task.retry(kwargs={"seconds": 0}, headers={"own": 1}, countdown=0)
+        raise task.retry(kwargs={"seconds": 0.0}, headers={"own": 1}, countdown=0)
     if action == "start over":
         raise task.retry(start_over=True, countdown=0)
+    if action == "other arguments":
+        raise task.retry(args=(path, 3), countdown=0)
+    if action == "replace":
+        raise task.replace(task.s(path, 3).set(headers=task.request.headers, queue=queue_of(task)))
+    if action == "resend":
+        task.signature_from_request(args=(path, 3)).delay()
+        raise Ignore
     if action == "hold":
         raise Hold(0.01)
     if action in ("fail", "autoretry"):

@@ -14,6 +14,7 @@ from billiard.exceptions import TimeLimitExceeded, WorkerLostError
 from celery import Celery, chord
 from celery.exceptions import TaskRevokedError
 
+from broker.errors import InvalidArgument
 from broker.wire.running_tasks import hung_runs
 from broker.wire.task_ends import PROGRESS_KEY
 from raftmq import Client, TaskFilter, erase_runs, task_state
@@ -163,6 +164,19 @@ def test_task_resumes_after_retry_or_hold_and_success_deletes_checkpoint(job, ac
 def test_retry_can_start_over_and_later_retries_resume(job):
     job.send({2: "start over", 3: "retry"})
     assert job.finish() == [0, 1, 2, 0, 1, 2, 3, 3]
+
+
+def test_retry_with_other_arguments_fails_and_is_not_sent(job):
+    job.send({2: "other arguments"})
+    soon(lambda: job.history() == ["failure"], "the failure")
+    assert isinstance(job.app.AsyncResult(job.id).get(SOON_S, propagate=False), InvalidArgument)
+    assert (job.items(), job.stored()) == ([0, 1, 2], 2)
+
+
+@pytest.mark.parametrize("action", ["replace", "resend"])
+def test_other_call_with_the_same_id_starts_over(job, action):
+    job.send({1: "retry", 2: action})
+    assert job.finish() == [0, 1, 1, 2, 0, 1, 2]
 
 
 def test_moved_retry_still_starts_over(job):

@@ -159,9 +159,60 @@ def test_retry_starts_over_or_keeps_position(define, start_over, sent):
     assert run_interrupted(mailing(define, start_over=start_over)) == sent
 
 
-def test_retry_with_other_arguments_keeps_position_and_warns(define):
-    with pytest.warns(RuntimeWarning, match="retries with other arguments"):
-        assert run_interrupted(mailing(define)) == [0, 1, 4]
+def test_retry_with_other_arguments_is_rejected(define):
+    with pytest.raises(InvalidArgument, match="start_over"):
+        run_interrupted(mailing(define))
+
+
+@pytest.mark.parametrize(
+    ("choice", "outcome"),
+    [({}, InvalidArgument), ({"start_over": True}, None), ({"start_over": False}, "half")],
+)
+def test_autoretry_with_other_arguments_needs_a_choice(app, choice, outcome):
+    options = {"autoretry_for": (OSError,), "retry_kwargs": {"kwargs": {"size": 1}, **choice}}
+
+    @resumable(app.task, bind=True, shared=False, **options)
+    def shrink(self, size=9):
+        if size == 9:
+            self.checkpoint("half")
+            raise OSError
+        return self.progress
+
+    result = shrink.apply()
+    assert (type(result.result) if result.failed() else result.result) == outcome
+
+
+def test_handler_cannot_retry_with_other_arguments(app):
+    class Retrying(Task):
+        def on_failure(self, *_):
+            with pytest.raises(InvalidArgument):
+                self.retry(args=[2])
+            handled.append(self.request.args)
+
+    handled = []
+    resumable(app.task, bind=True, shared=False, base=Retrying)(count_up).apply(["one"])
+    assert handled == [["one"]]
+
+
+def test_retry_with_its_own_model_has_the_same_arguments(app):
+    pydantic = pytest.importorskip("pydantic")
+
+    def again(self, order):
+        if not self.request.retries:
+            raise self.retry(args=[order])
+        return order.number
+
+    again.__annotations__ = {"order": pydantic.create_model("Order", number=(int, ...))}
+    task = resumable(app.task, bind=True, shared=False, pydantic=True)(again)
+    assert task.apply([{"number": 7}]).get() == 7
+
+
+def test_retry_compares_arguments_that_json_cannot_represent(define):
+    @define
+    def again(self, table):
+        raise self.retry(args=[{(1, 2): "new"}])
+
+    assert isinstance(again.apply([{(1, 2): "old"}]).result, InvalidArgument)
 
 
 def test_retry_rejects_invalid_choice(define):
@@ -170,7 +221,7 @@ def test_retry_rejects_invalid_choice(define):
 
 
 @pytest.mark.parametrize("change", ["none", "spelling", "in place"])
-def test_retry_warns_only_if_arguments_have_changed(define, caplog, change):
+def test_retry_is_rejected_only_if_arguments_have_changed(define, change):
     @define
     def again(self, items, size=1):
         if change == "in place":
@@ -178,8 +229,8 @@ def test_retry_warns_only_if_arguments_have_changed(define, caplog, change):
         if not self.request.retries:
             raise self.retry(*([(), {"size": 1, "items": items}] if change == "spelling" else []))
 
-    again.apply(([1, 2],)).get()
-    assert ("other arguments" in caplog.text) is (change == "in place")
+    outcome = again.apply(([1, 2],)).result
+    assert isinstance(outcome, InvalidArgument) if change == "in place" else outcome is None
 
 
 def test_run_interrupted_passes_unmodified_arguments_to_each_run(define):
