@@ -63,12 +63,22 @@ class RaftMQBackend(BytesBackend):
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         self.options = parse_struct(arguments, BackendOptions)
+        address = address_of(self.options.url)
+        if (
+            arguments.get("db") not in (None, 0, "0")
+            and "name" not in arguments
+            and address.vhost == "/"
+        ):
+            raise ConfigError(
+                "Redis's argument 'db' does not separate regions here; replace it with 'name', or "
+                "with a virtual host in 'url'"
+            )
         known = {*OPTION_NAMES, *BackendOptions.__struct_fields__, "ssl"}
         for name in sorted(set(arguments) - known):
             hint = "; use 'ttl'" if name == "redis_expiration_time" else ""
             logger.warning("the raftmq cache backend ignores the argument %r%s", name, hint)
         said = {**arguments, "serializer": "bytes"}
-        self.cache: Cache = cache_from_settings(address_of(self.options.url), said, name="dogpile")
+        self.cache: Cache = cache_from_settings(address, said, name="dogpile")
 
     def get_mutex(self, key: str) -> CacheMutex | None:
         return Mutex(self.cache, key) if self.options.distributed_lock else None

@@ -169,6 +169,11 @@ FEATURES: Final = (
         names=("celery.app.autoretry:add_autoretry_behaviour()._orig_run",),
     ),
     Feature(
+        "Pydantic models in keys",
+        "A direct call of a singleton task, or a resumable task's retry, may reject a model.",
+        unchecked=(f"{_TASK}()._dump_pydantic_arguments",),
+    ),
+    Feature(
         "inheritance from the current task",
         "Subtasks and errbacks may not inherit their parent, tenant or fairness key.",
         names=("celery._state:_task_stack",),

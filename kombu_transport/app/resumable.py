@@ -144,7 +144,7 @@ class _Methods:
         """Store the JSON value from which the task resumes, and stop here if it must."""
         if (run := self._current.get()) is None or not run.is_in_function:
             raise ConfigError("call checkpoint() in the thread that is running the task")
-        run.checkpoint(_checked(value, done, total), value)
+        run.checkpoint(_checked(value, done, total))
 
     def _progress(self, task: Any) -> Any:
         """Return the value of the last checkpoint, or None."""
@@ -276,9 +276,26 @@ def _checked(value: object, done: object, total: object) -> Checkpoint:
             f"the checkpoint has {len(data)} bytes; the limit is {VALUE_BYTES_MAX}: store a "
             "position instead of the data"
         )
+    if _has_converted_key(value):
+        raise InvalidArgument(
+            "the checkpoint has a dictionary key that is not a string, which self.progress would "
+            "return as a string: convert it with str()"
+        )
     return Checkpoint(
         value=data.decode(), done=_amount("done", done), total=_amount("total", total)
     )
+
+
+def _has_converted_key(value: object) -> bool:
+    pending = [value]
+    while pending:
+        if isinstance(each := pending.pop(), dict):
+            if not all(isinstance(key, str) for key in each):
+                return True
+            pending.extend(each.values())
+        elif isinstance(each, list | tuple):
+            pending.extend(each)
+    return False
 
 
 def _amount(name: str, value: Any) -> float | None:

@@ -30,10 +30,6 @@ _EXITS: Final = ("SystemExit", "KeyboardInterrupt", "GreenletExit")
 _ARGUMENTS: Final = "raftmq_arguments"
 """The request attribute with a snapshot of the arguments, which the task may modify in place."""
 
-_CONVERTED_KEYS: Final = (
-    "has a checkpoint with a dictionary key that is not a string, which self.progress returns as "
-    "a string: convert it with str()"
-)
 _NEVER_COMMITTED: Final = (
     "stored none of its checkpoints, because each was inside a database transaction that was not "
     "committed: commit or close the transaction after each step"
@@ -158,10 +154,8 @@ class Run:
     def progress(self) -> Any:
         return json.loads((self._gate.uncommitted() or self._last).value)
 
-    def checkpoint(self, checkpoint: Checkpoint, value: object) -> None:
+    def checkpoint(self, checkpoint: Checkpoint) -> None:
         self.stop_if_interrupted()
-        if _CONVERTED_KEYS not in self._warned and _has_converted_key(value):
-            self._warn(_CONVERTED_KEYS)
         self._gate.offer(checkpoint)
         is_stuck = self._has_offered and not self._has_saved
         if is_stuck and isinstance(self._store, CheckpointStore) and self._store.is_overdue:
@@ -260,15 +254,3 @@ def _is_only_stop(error: BaseException) -> bool:
     if isinstance(members, tuple) and members:
         return all(map(_is_only_stop, members))
     return isinstance(error, _Stop)
-
-
-def _has_converted_key(value: object) -> bool:
-    pending = [value]
-    while pending:
-        if isinstance(each := pending.pop(), dict):
-            if not all(isinstance(key, str) for key in each):
-                return True
-            pending.extend(each.values())
-        elif isinstance(each, list | tuple):
-            pending.extend(each)
-    return False

@@ -201,3 +201,10 @@ def test_unknown_argument_is_logged(url: str, caplog: pytest.LogCaptureFixture) 
     RaftMQBackend({"url": url, "name": "unknown", "redis_expiration_time": 60})
     (message,) = (each for each in caplog.messages if "ignores" in each)
     assert message.endswith("'redis_expiration_time'; use 'ttl'")
+
+
+def test_redis_database_is_rejected_unless_the_region_is_separate() -> None:
+    with pytest.raises(ConfigError, match="'db'"):
+        RaftMQBackend({"url": "raftmq://127.0.0.1:1//", "db": 1})
+    RaftMQBackend({"url": "raftmq://127.0.0.1:1//", "db": 1, "name": "staging"})
+    RaftMQBackend({"url": "raftmq://127.0.0.1:1/staging", "db": 1})

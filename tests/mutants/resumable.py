@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker.client.tasks import erase
-from kombu_transport.app import resumable_run
+from kombu_transport.app import resumable
 from kombu_transport.app.resumable import _Methods
 from kombu_transport.app.resumable_run import MemoryStore, Run
 from kombu_transport.runtime.sqlalchemy_transactions import Watcher
@@ -58,9 +58,9 @@ def new_arguments_keep_position(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant(RESUMABLE_TESTS)
-def nested_integer_key_causes_no_warning(patch: pytest.MonkeyPatch) -> None:
+def nested_integer_key_is_accepted(patch: pytest.MonkeyPatch) -> None:
     """Only the keys of the outermost dictionary are checked."""
-    edit(patch, resumable_run, "_has_converted_key", "pending.extend(each.values())", "pass")
+    edit(patch, resumable, "_has_converted_key", "pending.extend(each.values())", "pass")
 
 
 @mutant(RESUMABLE_TESTS)

@@ -253,21 +253,6 @@ def test_direct_call_of_same_task_has_own_checkpoints(define):
     assert run_interrupted(tree.s(True)) == ([0, 1], [])
 
 
-def test_first_checkpoint_with_integer_key_warns(define, caplog):
-    @define
-    def totals(self, key):
-        for step in range((self.progress or [0])[0], 3):
-            self.checkpoint([step + 1, {"by account": {key: step}}])
-
-    totals("7")
-    assert not caplog.text
-    totals(7)
-    assert caplog.text.count("key that is not a string") == 1
-    with pytest.warns(RuntimeWarning, match="key that is not a string") as warned:
-        run_interrupted(totals.s(7))
-    assert len(warned) == 1
-
-
 def test_eager_child_does_not_inherit_checkpoint_with_headers(define):
     child = define(count_up)
 
@@ -300,6 +285,7 @@ def test_task_cannot_swallow_interruption(define):
         (("x" * 65_535,), ContentTooLarge, "65537 bytes; the limit is 65536"),
         ((uuid.UUID(int=1),), InvalidArgument, "not a JSON value.*UUID"),
         ((float("nan"),), InvalidArgument, "not a JSON value"),
+        (([1, {"by account": {7: 1}}],), InvalidArgument, "key that is not a string"),
         ((1, "3"), InvalidArgument, "done is '3'"),
         ((1, 1, -1), InvalidArgument, "total is -1"),
     ],

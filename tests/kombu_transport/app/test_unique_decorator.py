@@ -10,7 +10,7 @@ from celery import Celery, Task, shared_task
 
 from broker.errors import ConfigError
 from broker.wire.unique import AT_LATEST, CALLED_AT, ID_BYTES_MAX, QUIET, UNIQUE
-from kombu_transport import unique
+from kombu_transport import async_task, unique
 from raftmq.pytest_plugin import _raftmq_node, raftmq_url, raftmq_worker
 
 __all__ = ["_raftmq_node", "raftmq_url", "raftmq_worker"]
@@ -104,3 +104,12 @@ def test_shared_task_is_debounced_with_pytest_fixtures(raftmq_worker):
     calls = [task.delay("a", 1), task.apply_async(("a", 2), headers={QUIET: 0})]
     assert [call.get(timeout=30) for call in calls] == [2, 2]
     assert runs == [2]
+
+
+def test_key_of_bound_async_task_with_autoretry_has_the_named_argument(app):
+    @unique(app.task, key="page", name="render", bind=True, shared=False, autoretry_for=(OSError,))
+    @async_task
+    async def render(self, page, version=0):
+        pass
+
+    assert render.unique_id("home", 7) == 'render(page="home")'
