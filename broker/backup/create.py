@@ -3,7 +3,8 @@
 1. Fetch the message bodies and stored values of each shard. This is the slowest phase.
 2. Fetch the state of all shards and any new log entries, in repeated rounds. The last three rounds
    determine the point in time that the backup represents (see `fetch_parts`).
-3. Verify the file, and only then give it its final name.
+3. Apply the log entries, and store the resulting state in their place (`log_spool.py`).
+4. Verify the file, and only then give it its final name.
 
 The data comes either from a running cluster (`broker/cli/commands/backup_source.py`) or from the
 surviving disks of a failed cluster (`surviving_disks.py`).
@@ -14,6 +15,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Any, Final, NamedTuple, Protocol
 
 from broker.backup.file_format import (
@@ -24,6 +26,7 @@ from broker.backup.file_format import (
     BackupWriter,
     ShardEnd,
 )
+from broker.backup.log_spool import LogSpool
 from broker.backup.restored_state import bodies_of, rebuild_cluster
 from broker.core.cluster.backup import (
     BackupAnswer,
@@ -95,19 +98,23 @@ def create_backup(
     info = source.info
     began_ms = time.time_ns() // 1_000_000
     header = BackupHeader(FORMAT, info.cluster, info.shards, info.version, began_ms, losses)
-    with BackupWriter(file, header) as new:
+    # The default temporary directory may be small, or less protected than that of the backups.
+    with BackupWriter(file, header) as new, TemporaryFile(dir=file.parent) as temporary:
 
-        def add(part: Any) -> None:
+        def write(part: Any) -> None:
             before_writing()
             new.add(part)
 
-        end = fetch_parts(source, add, say, settled_ms)
+        spool = LogSpool(temporary, write, info.version)
 
-        def verify(path: Path) -> BackupSummary:
-            before_verifying()
-            return verify_backup(path, say)
+        def add_fetched(part: Any) -> None:
+            before_writing()
+            spool.add(part)
 
-        return new.finish(end, verify)
+        end = fetch_parts(source, add_fetched, say, settled_ms)
+        before_verifying()
+        say("applying the latest changes")
+        return new.finish(spool.compact(end), lambda path: verify_backup(path, say))
 
 
 def verify_backup(file: Path, say: Callable[[str], None]) -> BackupSummary:

@@ -16,12 +16,12 @@ from array import array
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 from msgspec.structs import replace
 
-from broker.backup.file_format import Backup, CorruptBackup, ShardEnd
+from broker.backup.file_format import Backup, BackupEnd, CorruptBackup, Part, ShardEnd
 from broker.config import Config
 from broker.core.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
 from broker.core.metadata.machine import MetadataMachine
@@ -55,6 +55,11 @@ _state = msgspec.msgpack.Decoder(MachineState)
 _EMPTY: Final = msgspec.Raw(b"\x90")
 
 
+class StoredParts(Protocol):
+    def parts(self, kind: type[Part], shard: int) -> Iterator[Part]:
+        """Yield a shard's parts of one kind, in the order in which they were fetched."""
+
+
 @dataclass(slots=True)
 class RestoredShard:
     """The restored state of one shard."""
@@ -86,17 +91,10 @@ class ReplayedShard:
 
 def rebuild_cluster(backup: Backup, *, keeps_webhooks: bool = False) -> RestoredCluster:
     """Rebuild the state of all shards. Raise `CorruptBackup` or `FormatTooNew` on failure."""
-    config = Config(shards=backup.header.shards)
     ends = sorted(backup.end.shards, key=lambda end: end.shard)
     if [end.shard for end in ends] != list(range(backup.header.shards)):
         raise CorruptBackup("the backup does not contain all shards")
-    try:
-        replays = [_replay(backup, end, config) for end in ends]
-    except (msgspec.DecodeError, BatchError) as error:
-        version = backup.header.version
-        raise FormatTooNew(
-            f"this version cannot read the backup ({error}): use version {version} or a later one"
-        ) from error
+    replays = [replay_shard(backup, backup.end, end, backup.header.version) for end in ends]
     closed = _close_sessions(replays, backup.end.until_ms)
     zero = replays[TOPOLOGY].machine
     if not keeps_webhooks and zero.features >= Release.V0_4:
@@ -148,8 +146,22 @@ def pause_cluster(cluster: RestoredCluster, backup_ms: int) -> RestoredCluster:
     return cluster._replace(shards=shards)
 
 
-def _replay(backup: Backup, end: ShardEnd, config: Config) -> ReplayedShard:
-    """Load a shard's checkpoint and replay its entries up to the cut-off."""
+def replay_shard(
+    parts: StoredParts, cut_off: BackupEnd, end: ShardEnd, version: str
+) -> ReplayedShard:
+    """Load a shard's checkpoint and replay its entries up to the cut-off.
+
+    Raises `CorruptBackup`, or `FormatTooNew` with the `version` that wrote the parts.
+    """
+    try:
+        return _replay(parts, end, cut_off.until_ms, Config(shards=len(cut_off.shards)))
+    except (msgspec.DecodeError, BatchError) as error:
+        raise FormatTooNew(
+            f"this version cannot read the backup ({error}): use version {version} or a later one"
+        ) from error
+
+
+def _replay(backup: StoredParts, end: ShardEnd, until_ms: int, config: Config) -> ReplayedShard:
     number = end.shard
     replay = ReplayedShard(new_machine(config, MACHINES, number), end.checkpoint)
     if index := end.checkpoint:
@@ -171,7 +183,7 @@ def _replay(backup: Backup, end: ShardEnd, config: Config) -> ReplayedShard:
             if at != replay.index + 1:
                 raise CorruptBackup(f"entry {replay.index + 1} of shard {number} is missing")
             batch = Batch(entry.data) if has_commands(entry) else None
-            if at > end.least and batch is not None and batch.now_ms >= backup.end.until_ms:
+            if at > end.least and batch is not None and batch.now_ms >= until_ms:
                 return replay
             replay.index, replay.term = at, entry.term
             if batch is not None:
@@ -248,6 +260,19 @@ def _reconcile_session(session: SessionState, outstanding: range) -> SessionStat
     )
 
 
+def bodies_in_entries(entries: EntriesPart, ids: array[int]) -> list[tuple[int, bytes]]:
+    """Return the commands in some log entries that have one of the sorted `ids`."""
+    bodies: list[tuple[int, bytes]] = []
+    for entry in entries.entries:
+        first = command_id(entry.index, 0)
+        low = bisect_left(ids, first)
+        high = bisect_left(ids, command_id(entry.index + 1, 0), low)
+        if low < high and has_commands(entry):
+            batch = Batch(entry.data)
+            bodies += [(id, bytes(batch.command(id - first))) for id in ids[low:high]]
+    return bodies
+
+
 def bodies_of(backup: Backup, shard: RestoredShard) -> Iterator[list[tuple[int, bytes]]]:
     """Yield the message bodies and values that a restored shard needs, each exactly once.
 
@@ -267,13 +292,7 @@ def bodies_of(backup: Backup, shard: RestoredShard) -> Iterator[list[tuple[int, 
     for part in backup.parts(BodiesPart, shard.number):
         yield new(part.bodies)
     for entries in backup.parts(EntriesPart, shard.number):
-        for entry in entries.entries:
-            first = command_id(entry.index, 0)
-            low = bisect_left(needed, first)
-            high = bisect_left(needed, command_id(entry.index + 1, 0), low)
-            if low < high and has_commands(entry):
-                batch = Batch(entry.data)
-                yield new([(id, batch.command(id - first)) for id in needed[low:high]])
+        yield new(bodies_in_entries(entries, needed))
     missing = found.find(0)
     if missing >= 0:
         raise CorruptBackup(f"message {needed[missing]} of shard {shard.number} is missing")

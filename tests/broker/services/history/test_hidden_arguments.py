@@ -113,3 +113,17 @@ def test_hidden_run_is_found_after_restore(tmp_path):
     take_backup(cluster, tmp_path / "backup")
     restored = restore_cluster(tmp_path / "backup").worker()
     assert ids(restored, text=TOKEN) == ["a"] and erasable(restored, TOKEN) == {"a"}
+
+
+def test_backup_has_no_finished_message_or_erased_run(tmp_path):
+    cluster = TaskCluster()
+    worker = cluster.worker()
+    worker.call(lambda seq: p.Publish(seq, "", "q", False, 0, {}, MAIL.encode()))
+    worker.settle(worker.deliveries(), ends=[end(id="a", arguments=MAIL)])
+    worker.run([end(state=EndState.FAILURE, id="b", arguments=MAIL)])
+    erase(cluster, worker, task_id="b")
+    worker.call(lambda seq: p.Publish(seq, "", "q", False, 0, {}, b"still queued"))
+    take_backup(cluster, tmp_path / "backup")
+    data = (tmp_path / "backup").read_bytes()
+    assert b"still queued" in data and TOKEN.encode() not in data
+    assert [each.name for each in tmp_path.iterdir()] == ["backup"]

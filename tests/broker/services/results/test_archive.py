@@ -5,13 +5,17 @@ import random
 import pytest
 
 from broker import protocol as p
+from broker.backup.file_format import Backup
+from broker.core.cluster.backup import BodiesPart
 from broker.core.shard.machine import format_of
 from broker.services.results.archive import index, sealing
 from broker.services.results.archive.index import KeyIndex
+from broker.services.results.archive.pages import BlockReader
 from broker.services.results.machine import ResultMachine
 from broker.services.results.routes import DEFERRED_VALUE, group_digest, key_digest
-from broker.wire.commands import ResultsEvict, index_of, last_id
+from broker.wire.commands import ResultsEvict, decode, index_of, last_id
 from broker.wire.features import Feature
+from broker.wire.results import ResultsSeal
 from tests.broker.backup.support import restore_cluster, take_backup
 from tests.broker.services.history.task_cluster import HOUR_MS, TaskCluster
 
@@ -171,10 +175,15 @@ def test_node_restored_from_snapshot_serves_archived_results():
     assert get(client, 0, 50) == [b"%20000d" % 0, b"%20000d" % 50]
 
 
-def test_backup_includes_archived_results(tmp_path):
-    cluster, client = filled()
+@pytest.mark.parametrize("settings", [{}, {"replay_commands_max": 10}], ids=["log", "checkpoint"])
+def test_backup_includes_archived_results_but_not_deleted_ones(tmp_path, settings):
+    cluster, client = filled(**settings)
     client.call(lambda seq: p.DeleteResult(seq, key(1)))
     take_backup(cluster, tmp_path / "backup")
+    with Backup(tmp_path / "backup") as backup:
+        bodies = [(id, decode(b)) for part in backup.parts(BodiesPart, 1) for id, b in part.bodies]
+    blocks = [BlockReader(id, each) for id, each in bodies if isinstance(each, ResultsSeal)]
+    assert {b"value 0", b""} == {blocks[0].value(slot) for slot in (0, 1)}
     assert get(restore_cluster(tmp_path / "backup").worker(queues=()), 0, 1) == [b"value 0", None]
 
 
