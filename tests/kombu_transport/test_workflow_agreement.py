@@ -173,7 +173,7 @@ def test_views_and_retry_prediction_agree(shop, tmp_path, first):
     for each in workflows:
         found, stages = each.views(listed)
         failed = {run.task_id for _, run in each.runs() if run.state == "failure"}
-        each.plan = plan = RunAgain(workflow=each.id, dry_run=True).act(client)
+        each.plan = plan = RunAgain(workflow=each.id, skip_errbacks=False, dry_run=True).act(client)
         rests = [ShowTimeline(id).act(client).remainder for id in failed]
         found["steps"] = {task.task_id for task in plan.tasks} == failed
         found["count"] = stages.failed_steps == len(failed)
@@ -185,7 +185,7 @@ def test_views_and_retry_prediction_agree(shop, tmp_path, first):
             problems.append(f"{each}: {[k for k in found if not found[k]]} {stages.sentence}")
     fixed.touch()
     for each in workflows:
-        RunAgain(workflow=each.id).act(client)
+        RunAgain(workflow=each.id, skip_errbacks=False).act(client)
     wait_until_idle(shop)
     after = listed_steps(shop, workflows[0].sent_ms)
     for each in workflows:
@@ -209,7 +209,7 @@ def test_views_agree_after_ignore_revocation_or_expiry(shop, tmp_path, first):
     wait_until_idle(shop)
     was_interrupted = [each.is_interrupted() for each in workflows]
     fixed.touch()
-    retries = [RunAgain(workflow=each.id).act(client) for each in workflows]
+    retries = [RunAgain(workflow=each.id, skip_errbacks=False).act(client) for each in workflows]
     wait_until_idle(shop)
     listed = ListWorkflows(limit=200).act(client)
     failed_ids, open_ids = ({e.id for e in some} for some in (listed.failed, listed.workflows))
