@@ -233,8 +233,9 @@ export function PauseQueue({ queue, close }) {
   const { vhost, name, settings } = queue;
   const verb = settings.paused ? "resume" : "pause";
   const work = async () => {
-    await request(pathOf(["queues", vhost, name, verb]), { method: "POST", body: {} });
+    const { reason } = await request(pathOf(["queues", vhost, name, verb]), { method: "POST", body: {} });
     if (queue.paused_by_restore) return { text: "All delivery is still paused after a restore. Run raftmq cluster resume." };
+    if (reason) return { text: `Queue ${name} is still paused.`, warnings: [reason] };
     return { text: `Queue ${name} ${settings.paused ? "was resumed" : "was paused"}.` };
   };
   const label = settings.paused ? "Resume" : "Pause";

@@ -43,7 +43,7 @@ export function Revoke({ id, vhost, close }) {
   const work = async () => {
     const body = { task_ids: [id], vhost };
     const { removed, marked } = await request("tasks/revoke", { method: "POST", body });
-    const text = removed ? "The task was revoked." : marked ? "The task was revoked. If it has already started, it continues unless you terminate it." : "The task had already finished.";
+    const text = removed ? "The task was revoked." : marked ? "The task was revoked. If it has already started, it continues unless you terminate it." : "Nothing was revoked, because the task has finished or has not been sent yet.";
     return { text };
   };
   return html`<${Confirm} title="Revoke this task?" button="Revoke" danger work=${work} close=${close}>

@@ -102,7 +102,7 @@ def test_erased_address_is_in_no_route_and_no_file_of_any_node(tmp_path):
         names = {CONFIRM: 1, PAY: 2, PACK: 2}
         expected = {"runs": 5, "results": 7, "dead_letters": 2, "chords": 2, "names": names}
         expected |= {"last_errors": planned["last_errors"]}  # depends on the time slices
-        expected |= {"remaining": msgspec.to_builtins(Remaining())}
+        expected |= {"remaining": msgspec.to_builtins(Remaining()), "incomplete": False}
         assert planned == {**expected, "dry_run": True}
         erased = json.loads(run(cluster, f"task erase {ANN} --yes --json"))
         assert erased == {**expected, "dry_run": False}

@@ -52,10 +52,10 @@ def test_failure_is_not_retried_if_its_later_runs_may_have_been_deleted(shop: Sh
 
     counts = run_again(client, TaskFilter(queue=quiet, states=FAILED))
     assert (counts["sent"], counts["unverified"]) == (0, 1)
-    said = shop.cli_output("task", "retry", "--queue", quiet, "--yes")
+    said = shop.cli_output("task", "retry", "--queue", quiet, "--yes", code=1)
     assert "1 that may have succeeded" in said and f"{INCOMPLETE}: failures before" in said
     assert "may have succeeded" in shop.cli_output("task", "retry", "twice", code=1)
-    shop.cli_output("task", "retry", "twice", "--force")
+    shop.cli_output("task", "retry", "twice", "--force", "--no-skip-errbacks")
     assert INCOMPLETE in shop.cli_output("task", "failures", "--error", "Unheard")
     assert shop.http("GET", "/history/failures")[0]["gap"]["failures_before_ms"]
     done = shop.http("POST", "/history/again", {"since": "1h", "dry_run": True})

@@ -100,7 +100,7 @@ def test_every_id_shows_whole_workflow_and_one_retry_completes_it(
         gate.touch()
     check("failure", "!-", errbacks)
     fixed.touch()
-    task_command(shop, "retry", "--workflow", id, "--yes")
+    task_command(shop, "retry", "--no-skip-errbacks", "--workflow", id, "--yes")
     check("success", "++", errbacks)
     successes = Counter(r.task_id for r in shop.client.tasks.runs(since) if r.state == "success")
     assert successes.total() == len(successes) == sum(map(steps.count, "+!-")) + errbacks.count("+")
@@ -127,11 +127,11 @@ def test_step_shows_latest_of_repeated_and_forced_retries(shop: Shop, tmp_path: 
         ]
         == 1
     )
-    task_command(shop, "retry", "--workflow", id, "--yes")
+    task_command(shop, "retry", "--no-skip-errbacks", "--workflow", id, "--yes")
     again = shop.stages(id, lambda found: failed_id(found) not in ("", first))
     assert sketch(again) == FAILED["nightly"]
     (tmp_path / "fixed").touch()
-    task_command(shop, "retry", first, "--force", "--yes")
+    task_command(shop, "retry", "--no-skip-errbacks", first, "--force", "--yes")
     shop.stages(id, lambda found: "succeeded after a retry of 1 failed step" in found.sentence)
 
 
@@ -145,7 +145,7 @@ def test_chord_with_many_roots_is_complete_after_retry(
     id = shop.chord(parts).parent.id
     wait_for(shop, id, "failure", "[fetch!!!!! parse-----] | total-")
     (tmp_path / "fixed").touch()
-    task_command(shop, "retry", "--workflow", id, "--yes")
+    task_command(shop, "retry", "--no-skip-errbacks", "--workflow", id, "--yes")
     assert (
         "may not be included"
         in wait_for(shop, id, "success", "[fetch+++++ parse+++++] | total+").gaps[0]
@@ -169,7 +169,9 @@ def test_ignored_part_stops_workflow_and_lone_task_has_no_stages(shop: Shop) -> 
 def test_retry_warns_of_a_chord_that_waits_for_an_ignored_part(shop: Shop) -> None:
     id = shop.chord([shop.step("fetch", how="ignore"), shop.part(how="fail")]).id
     wait_for(shop, id, "failure", "[fetch(ignored) part!] | total-")
-    assert RunAgain(workflow=id, dry_run=True).act(shop.client).effects.warnings == [
+    assert RunAgain(workflow=id, skip_errbacks=False, dry_run=True).act(
+        shop.client
+    ).effects.warnings == [
         "step shop.fetch raised Ignore or ended its chain early, so its chord is still waiting"
     ]
 
@@ -191,7 +193,9 @@ def test_ignored_step_ends_its_chain_early(shop: Shop) -> None:
     found = wait_for(shop, id, "ended_early", "fetch(ignored) | part-")
     assert found.sentence == "The workflow ended early at shop.fetch (stage 1 of 2)."
     shop.story(id, "shop.part was not sent because the workflow ended early at shop.fetch")
-    assert "nothing to retry" in task_command(shop, "retry", "--workflow", id, "--yes")
+    assert "nothing to retry" in task_command(
+        shop, "retry", "--no-skip-errbacks", "--workflow", id, "--yes"
+    )
 
 
 @pytest.mark.parametrize("pool", ["threads", "prefork"])
@@ -240,10 +244,10 @@ def test_failed_step_that_is_completed_from_outside_leaves_the_list(shop: Shop) 
 def test_retry_has_no_warning_about_a_step_that_was_completed_from_outside(shop: Shop) -> None:
     id = (shop.part() | shop.part().set(expires=-1)).apply_async().id
     shop.stages(id, lambda found: found.state == "stopped")
-    assert RunAgain(workflow=id).act(shop.client).effects.warnings
+    assert RunAgain(workflow=id, skip_errbacks=False).act(shop.client).effects.warnings
     shop.app.backend.mark_as_done(id, 1)
     wait_for(shop, id, "success", "part+ | part+")
-    assert RunAgain(workflow=id).act(shop.client).effects.warnings == []
+    assert RunAgain(workflow=id, skip_errbacks=False).act(shop.client).effects.warnings == []
 
 
 def test_graph_is_freed_without_garbage_collection(shop: Shop) -> None:
@@ -300,7 +304,7 @@ def test_thinned_or_disabled_history_is_reported(shop: Shop, tmp_path: Path) -> 
         assert found.state == "failure" and "from the history" in found.gaps[0]
         assert "success" not in found.states
         (tmp_path / "fixed").touch()
-        task_command(own, "retry", "--workflow", id, "--yes")
+        task_command(own, "retry", "--no-skip-errbacks", "--workflow", id, "--yes")
         own.stages(id, lambda found: found.state == "unknown" and found.states.get("success") == 4)
         own.client.tasks.keep(keep_ms=0)
         id = own.chord([own.part(), own.part("slow")]).id
@@ -345,7 +349,7 @@ def test_failed_child_of_large_first_group_fails_workflow(
     wait_for(shop, shop.part(how="fail").delay().id, "failure", "")
     wait_for(shop, id, "failure", "[nightly+ part++] | fetch!")
     (tmp_path / "fixed").touch()
-    task_command(shop, "retry", "--workflow", id, "--yes")
+    task_command(shop, "retry", "--no-skip-errbacks", "--workflow", id, "--yes")
     wait_for(shop, id, "success", "[nightly+ part++] | fetch+")
 
 

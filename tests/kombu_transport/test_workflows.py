@@ -59,7 +59,7 @@ def broken(shop: Shop, tmp_path: Path) -> Any:
 
 def retry(shop: Shop, step: Any) -> str:
     Path(step.kwargs["fixed"]).touch()
-    return retry_task(shop.client, step.id, Again(), "test").task_id
+    return retry_task(shop.client, step.id, Again(skip_errbacks=False), "test").task_id
 
 
 def listed(shop: Shop) -> dict[str, Workflow]:

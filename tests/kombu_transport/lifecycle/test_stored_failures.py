@@ -54,5 +54,5 @@ def test_last_stored_state_decides_whether_an_ignored_run_has_failed(app, client
         assert not expected or (run.error, run.message) == expected
     assert not shop.called
     actions.clear()
-    history_of(client, retry_task(client, id, Again(), "test").task_id, 1)
+    history_of(client, retry_task(client, id, Again(skip_errbacks=False), "test").task_id, 1)
     assert app.AsyncResult(id).result == 7

@@ -176,7 +176,10 @@ def _command(name: str, command: click.Command, above: click.Context | None) -> 
 def _option(option: click.Option) -> tuple[str, str, str]:
     is_value = isinstance(option.default, (str, int, float)) and not option.is_flag
     shown = "required" if option.required else str(option.default) if is_value else ""
-    return ", ".join(f"`{name}`" for name in option.opts), shown, option.help or ""
+    if option.secondary_opts and option.default is True:
+        shown = option.opts[0]
+    names = (*option.opts, *option.secondary_opts)
+    return ", ".join(f"`{name}`" for name in names), shown, option.help or ""
 
 
 def metrics() -> str:

@@ -187,7 +187,7 @@ def test_unkept_task_has_no_arguments_and_cannot_be_retried(
     one = raftmq(single, "task", "retry", id, code=1, text=True)
     assert "keep_arguments=False" in one and "send it again from the application" in one
     bulk = raftmq(
-        single, "task", "retry", "--task", "private", "--queue", queue, "--yes", text=True
+        single, "task", "retry", "--task", "private", "--queue", queue, "--yes", code=1, text=True
     )
     assert "1 whose arguments were not kept (keep_arguments=False)" in bulk
 
