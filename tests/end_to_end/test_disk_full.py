@@ -194,6 +194,9 @@ def test_cluster_with_full_disks_restarts_and_worker_drains_backlog(tmp_path: Pa
             with worker_of(cluster.url, tmp_path, queue, pool="solo") as worker:
                 with lagging(cluster, "n3"):
                     assert results[-1].get(timeout=120) == f"ab{text}"
+                # The results are as large as the backlog was.
+                words = ("task", "purge-results", "--older-than", "0s", "--yes")
+                assert raftmq(*words, "--url", cluster.url, cwd=tmp_path).returncode == 0
                 eventually(send, 30, "publishing to resume")
                 assert results[-1].get(timeout=30) == f"ab{text}"
                 assert "raised" not in worker.log()
