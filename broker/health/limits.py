@@ -64,7 +64,9 @@ QUEUE_LIMITS: Final = {
         "removed tasks that await a final state", "Start a worker for the queue", _STAY_PENDING
     ),
     "merged_calls_per_queue": _fixed(
-        "merged calls that await a final state", _ADD_WORKERS, _STAY_PENDING
+        "merged calls that await a final state",
+        _ADD_WORKERS,
+        "further duplicates are rejected, and calls of unique tasks are revoked",
     ),
 }
 

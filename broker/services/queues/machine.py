@@ -447,6 +447,10 @@ class QueueMachine(Machine):
                 queues = [each for each in queues if each not in others]
                 if options.key is not None and self._state.ends.is_on:
                     task_id = _task_id(command.options)
+                if task_id and self._context.features >= Release.V0_6:
+                    for queue in others:
+                        if text := queue.merge_error(options.dedup_hash, task_id):
+                            return Refusal(Code.RESOURCE_EXHAUSTED, text)
             if relay is not None and relay.second is not None:
                 for queue in others:  # a duplicate still adds its second ID
                     if text := self._deduplication_error(queue):

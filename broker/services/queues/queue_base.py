@@ -217,6 +217,19 @@ class QueueBase(WaitingMessages):
         if relay.second is not None:
             self.record_dedup_id(int.from_bytes(relay.second, "little"), SECOND_WINDOW_MS)
 
+    def merge_error(self, hash: int, task_id: str) -> str:
+        """Return why a duplicate task could not get the first task's result, or "" if it can."""
+        pending = self.pending_finalizations
+        if pending is None or len(pending.merged) < MERGED_MAX:
+            return ""
+        first = self.ensure_attributes().seen.firsts.get(hash)
+        if first is None or first.task_id == task_id:
+            return ""
+        return (
+            f"the queue has reached its limit of {MERGED_MAX} merged calls that await a result: "
+            "add workers"
+        )
+
     def merge(self, hash: int, task_id: str, key: int) -> bool:
         """Record that a duplicate task is merged into the first task with its deduplication id.
 

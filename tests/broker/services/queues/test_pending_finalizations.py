@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from broker import protocol as p
+from broker.errors import Code, Refused
 from broker.services.queues import machine, queue_base
 from broker.services.queues.finalize import leader as end_sorting
 from broker.services.queues.finalize import pending as unended
@@ -328,7 +329,16 @@ def test_call_is_merged_into_first_call_of_its_deduplication_window(monkeypatch)
     shop = RemovalCluster({"x-deduplication-window": 1000})
     shop.send("a", options=SAME)
     shop.cluster.advance_clock(2000)
-    shop.send("b", "c", "beyond the limit", options=SAME)
+    shop.send("b", "c", options=SAME)
+
+    def publish(id):
+        payload = p.encode_content(p.Content({}, {"task": "shop.pay", "id": id}, ALONE))
+        shop.ask(p.Publish, "", "q", False, 0, {"key": p.task_key(id), **SAME}, payload)
+
+    with pytest.raises(Refused) as raised:
+        publish("beyond the limit")
+    assert raised.value.code == Code.RESOURCE_EXHAUSTED
+    publish("b")  # a repeated publish needs no record
     assert shop.history() == [("c", "merged", "merged into b")]
 
 
