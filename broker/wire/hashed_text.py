@@ -1,4 +1,4 @@
-"""Stores a text as salted hashes of its words, so that a search can find what it cannot display.
+"""Stores text as salted hashes of its words, so that a search can find what it cannot display.
 
     text      ('Ann@example.org', 7)
     skeleton  ('W@W.W', W)
@@ -97,7 +97,7 @@ class TextHasher:
         self._hash = lru_cache(CACHED_WORDS_MAX)(partial(_hash, salt))
 
     def encode(self, text: str) -> bytes:
-        """Return the encoded `HashedText` of a text."""
+        """Return the encoded `HashedText` of a string."""
         text = text.lower()
         pieces = _GENERATED_WORDS.split(text) if _MAY_BE_GENERATED.search(text) else [text]
         skeletons: list[str] = []
@@ -131,7 +131,7 @@ class HashedSearch:
         return any(all(map(has, hashes)) for hashes in self._with_salt(salt)[0])
 
     def reveal(self, text: HashedText, *, with_generated: bool = True) -> str:
-        """Return a text with the tokens of the strings, and placeholders for most others.
+        """Return the text with the tokens of the strings, and placeholders for most others.
 
         Args:
             with_generated: If false, UUIDs and timestamps are replaced as a whole.

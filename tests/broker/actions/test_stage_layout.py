@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -111,3 +112,11 @@ def test_cycles_and_malformed_links_are_laid_out(ends: list[TaskEnd], links: Any
         "ignored",
         "merged",
     }
+
+
+@pytest.mark.parametrize(("arguments", "steps"), [("(7, '***')", 1), ("(8, '***')", 2)])
+def test_forced_retry_is_recognized_by_its_identifiers(arguments: str, steps: int) -> None:
+    failed = TaskEnd("t", "0", EndState.FAILURE, sent_ms=1, arguments="(7, 'ann')")
+    later = TaskEnd("t", "1", EndState.SUCCESS, sent_ms=10, arguments=arguments, parent_id="0")
+    traces = [trace_of_row(EndedTask(9, "/", "q", end)) for end in (failed, later)]
+    assert len(Graph(traces, {}).nodes) == steps
