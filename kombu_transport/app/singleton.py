@@ -183,7 +183,7 @@ class SingletonTask(Task):
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         call = self._wrapped_call()
         if inspect.iscoroutinefunction(declared_run(self)) and not self._is_delivered():
-            return call(*args, **kwargs)  # `run` takes the lock, whoever awaits its coroutine
+            return call(*args, **kwargs)  # `run` takes the lock when its coroutine is awaited
         return self._call(call, args, kwargs)
 
     def _call(self, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:

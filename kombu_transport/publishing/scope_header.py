@@ -6,9 +6,15 @@ from typing import Any, Final
 
 from broker.client.scopes import selected_schema
 from broker.task_model.tenants import SCHEMA, SCOPE
-from broker.wire.unique import UNIQUE_PREFIX
+from broker.wire.unique import UNIQUE, UNIQUE_PREFIX
+from kombu_transport.envelope import DEDUPLICATION_ID
 from kombu_transport.publishing.sending import SENDING
-from kombu_transport.runtime.tenants import request_with, scope_function, scope_of_call
+from kombu_transport.runtime.tenants import (
+    request_with,
+    schema_of_queries,
+    scope_function,
+    scope_of_call,
+)
 
 _OF_ONE_CALL: Final = (UNIQUE_PREFIX, "x-deduplication-", "x-singleton-", "fencing_token")
 
@@ -25,6 +31,9 @@ def with_scope(headers: dict[str, Any]) -> dict[str, Any]:
     if is_finalized and not _names_other_schema(headers, request.headers):
         return {**headers, **_tenant_headers(request.headers)}
     scope = scope_of_call(sending.app, headers)
+    may_merge = UNIQUE in headers or DEDUPLICATION_ID in headers
+    if scope is None and may_merge and scope_function(sending.app) is selected_schema:
+        scope = schema_of_queries()  # too slow for every call in an async view
     return headers if scope is None else {**headers, SCOPE: scope}
 
 

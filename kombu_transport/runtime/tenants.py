@@ -5,8 +5,10 @@ This is also the only module that selects django-tenants' schemas.
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 from uuid import UUID
@@ -25,6 +27,8 @@ from broker.wire.keys import key_error
 from broker.wire.plain_values import plain
 
 _FUNCTION: Final = "_raftmq_scope_function"
+QUERY_THREAD_S: Final = 5.0
+"""Time for which a blocked event loop waits for the thread that runs its Django queries."""
 
 
 def scope_function(app: Any) -> Callable[[], object] | None:
@@ -116,6 +120,31 @@ async def in_callers_schema(call: Callable[[], Any]) -> Callable[[], Any]:
 
     tenant = await sync_to_async(selected_tenant)()
     return call if tenant is None else in_schema(tenant)(call)
+
+
+def schema_of_queries() -> str | None:
+    """Return the schema of the calling coroutine's queries, or None outside a coroutine.
+
+    Django selects it in another thread, for which this blocks the loop. Raises `ConfigError` if
+    that thread stays busy, as it does if it is waiting for the loop.
+    """
+    try:
+        loop = asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+    from asgiref.sync import sync_to_async
+
+    answer: Future[str | None] = Future()
+    ask = sync_to_async(lambda: answer.set_result(selected_schema()))
+    asking = asyncio.Task(ask(), loop=loop, eager_start=True)  # its first step reaches the thread
+    try:
+        return answer.result(QUERY_THREAD_S)
+    except TimeoutError:
+        asking.cancel()
+        raise ConfigError(
+            "cannot determine the tenant of this call, which blocks the event loop; await "
+            "raftmq.aio.send instead"
+        ) from None
 
 
 @contextmanager

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
+import threading
 
 import pytest
-from asgiref.sync import async_to_sync
+from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.conf import settings
 from django.core.cache import cache
 from django.db import connection, transaction
 
 from raftmq import AsyncCache, Client
 from raftmq.aio import send, wait
+from raftmq.errors import ConfigError
 from raftmq.outbox import outbox
 from tests.kombu_transport.tenants import plain_tasks as tasks
 from tests.kombu_transport.tenants.project import SOON_S, TENANTS, for_each, running_project, values
@@ -54,14 +57,14 @@ def test_task_memoizes_for_the_schema_that_it_has_selected():
     assert values(for_each(lambda: call_of(tasks.read_async).delay())) == TENANTS
 
 
-@pytest.mark.parametrize("way", ["delay", "async view", "outbox"])
+@pytest.mark.parametrize("way", ["delay", "async view", "blocking async view", "outbox"])
 def test_deduplication_is_per_tenant(way):
     async def view(call):
-        return await wait(await send(call), SOON_S)
+        return await wait(await send(call) if way == "async view" else call.delay(), SOON_S)
 
     def read():
         call = call_of(tasks.read, **{"x-deduplication-id": way})
-        if way == "async view":
+        if "async view" in way:
             return async_to_sync(view)(call)
         if way == "outbox":
             with transaction.atomic(), outbox():
@@ -70,6 +73,36 @@ def test_deduplication_is_per_tenant(way):
         return call.delay().get(SOON_S)
 
     assert for_each(read) == TENANTS
+
+
+def test_concurrent_asgi_requests_have_their_own_scopes():
+    async def request(tenant):
+        async with ThreadSensitiveContext():  # as Django's handler does
+            await sync_to_async(lambda: connection.set_schema(tenant))()
+            result = tasks.read.apply_async([tenant, 1], headers={"x-deduplication-id": "asgi"})
+            return await wait(result, SOON_S)
+
+    async def serve():
+        return await asyncio.gather(*map(request, TENANTS))
+
+    assert asyncio.run(serve()) == TENANTS
+
+
+def test_blocking_call_fails_if_its_tenant_cannot_be_determined(monkeypatch):
+    monkeypatch.setattr("kombu_transport.runtime.tenants.QUERY_THREAD_S", 0.05)
+
+    async def view():
+        release = threading.Event()
+        busy = asyncio.create_task(sync_to_async(release.wait)())
+        await asyncio.sleep(0)
+        try:
+            with pytest.raises(ConfigError):
+                tasks.read.apply_async(["north", 1], headers={"x-deduplication-id": "busy"})
+        finally:
+            release.set()
+            await busy
+
+    asyncio.run(view())
 
 
 def test_tasks_pass_on_their_scope():
