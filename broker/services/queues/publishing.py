@@ -172,7 +172,7 @@ class PublishPlanner:
             raise plans.OperationRefused(Code.NOT_FOUND, text)
         self._counters.unroutable += 1
         source = self._topology.exchange(caller.vhost, operation.exchange)
-        # These exchanges serve whoever has subscribed, which may be no queue at all.
+        # It is normal for these exchanges to have no subscriber.
         is_optional = source is not None and source.kind in ("fanout", "topic")
         if operation.mandatory or (operation.expects_queue and not is_optional):
             text = (
