@@ -64,7 +64,9 @@ def lines() -> Iterator[str]:
     yield from _alarms()
     for word, kind in (("transport", Options), ("result", LinkOptions)):
         for field in msgspec.structs.fields(kind):
-            yield f"{word} option {field.name} {field.type.__name__}"
+            # Every option accepts None, which means that it is unset.
+            accepted = bool if field.type == bool | None else field.type
+            yield f"{word} option {field.name} {accepted.__name__}"
     yield from (f"result option retry_policy.{name}" for name in RaftMQBackend.retry_policy)
     for url in URLS:
         found = parse_url(url)
