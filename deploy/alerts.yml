@@ -80,7 +80,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} is full and rejecting messages; run `raftmq status` for the cause."
-          advice: Workers can still drain the backlog, and publishing resumes automatically.
+          advice: Workers can still drain the backlog, and publishing resumes once there is space.
           runbook: docs/operations/runbook.md#a-disk-is-full
 
       - alert: RaftMQNodeStandsAside
@@ -292,7 +292,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The data file of {{ $labels.instance }} has nearly reached `--store-bytes-max`.
-          advice: Consume or delete messages, or do a rolling restart with a higher limit.
+          advice: Consume or delete messages, delete old results, or do a rolling restart with a higher limit.
           runbook: docs/operations/runbook.md#a-disk-is-full
 
       - alert: RaftMQFullSoon

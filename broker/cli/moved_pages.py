@@ -101,6 +101,7 @@ MOVED: Final = {
     ),
     "operations/upgrades.md#with-020": "../CHANGELOG.md#with-020",
     "operations/upgrades.md#with-030": "../CHANGELOG.md#with-030",
+    "operations/upgrades.md#with-040": "../CHANGELOG.md#with-040",
     "operations/upgrades.md#with-workers-and-schedulers-older-than-020": (
         "../CHANGELOG.md#with-workers-and-schedulers-older-than-020"
     ),
