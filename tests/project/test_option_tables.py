@@ -92,6 +92,8 @@ def _option(field: msgspec.structs.FieldInfo) -> tuple[str, str]:
 def _plain(default: Any) -> str:
     if isinstance(default, tuple):
         return f"`{default[0]}`, …"
+    if default is None:
+        return "`None`"
     return "empty" if default == "" else str(default)
 
 
