@@ -89,7 +89,7 @@ OTHER_LIMITS: Final = {
     "mutes_per_vhost": _fixed("muted warnings", _UNMUTE),
     "results_per_shard_max": Limited(
         "results",
-        f"Lower result_expires, {DELETE_RESULTS}",
+        f"Lower result_expires, let workers finish open chords, {DELETE_RESULTS}",
         "the oldest are evicted, so new tasks are rejected shortly before",
     ),
     "locks_per_shard_max": Limited("locks", "Release locks sooner"),

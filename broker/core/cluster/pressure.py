@@ -144,8 +144,8 @@ def full_shard_text(node: str, shard: int) -> str:
     """Return a message that explains why tasks are rejected for a shard's number of results."""
     return (
         f"node {node} {NO_SPACE_FOR} messages because shard {shard} is near its limit of results "
-        f"(results_per_shard_max): {DELETE_RESULTS}, or raise the limit with "
-        "`raftmq cluster limits`"
+        f"and open chords (results_per_shard_max): {DELETE_RESULTS}, let workers finish the "
+        "chords, or raise the limit with `raftmq cluster limits`"
     )
 
 
