@@ -436,6 +436,17 @@ FEATURES: Final = (
         patches=("kombu.messaging:Producer.maybe_declare",),
     ),
     Feature(
+        "detection of tenant-schemas-celery",
+        "A task that an async view sends with `delay()` may run in the public schema.",
+        patches=("celery.app.base:Celery.__init__",),
+    ),
+    Feature(
+        "tenant-schemas-celery in async views",
+        "A task that an async view sends with `delay()` runs in the public schema.",
+        patches=("tenant_schemas_celery.app:CeleryApp.send_task",),
+        module="tenant_schemas_celery.app",
+    ),
+    Feature(
         "the outbox",
         "An outbox block raises `ConfigError`.",
         patches=(

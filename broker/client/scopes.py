@@ -6,13 +6,22 @@ Django is never imported for an application that has not loaded django-tenants' 
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from contextvars import ContextVar
+from importlib import import_module
 from typing import Any, Final
 from urllib.parse import quote
 
 from broker.client.session.checks import truncate_with_hash
+from broker.errors import ConfigError
 from broker.wire.plain_values import plain
 
 _SEPARATOR: Final = " scope="
+QUERY_THREAD_S: Final = 5.0
+"""Time for which a blocked event loop waits for the thread that runs its Django queries."""
+_ARE_QUERIES_PUBLIC: Final = ContextVar("raftmq_public_queries", default=False)
 
 
 def scoped_name(name: str, scope: object, bytes_max: int) -> str:
@@ -40,6 +49,61 @@ def selected_tenant() -> Any:
 def selected_schema() -> str | None:
     """Return this thread's django-tenants schema, or None for the public one."""
     return scope_of_schema(getattr(selected_tenant(), "schema_name", None))
+
+
+def callers_schema() -> str | None:
+    """Return the schema that the calling thread or coroutine works in, or None if it is public."""
+    tenant = hidden_tenant()
+    return selected_schema() if tenant is None else str(tenant.schema_name)
+
+
+def hidden_tenant() -> Any:
+    """Return the tenant that Django hides from the calling coroutine, or None.
+
+    A coroutine gets a connection of its own, which starts in the public schema. Middleware selects
+    the tenant in the thread that runs the coroutine's queries, for which this blocks the loop.
+    Raises `ConfigError` if that thread is gone or stays busy.
+    """
+    asyncio = sys.modules.get("asyncio") if has_django_tenants() else None
+    loop = asyncio and asyncio._get_running_loop()
+    if asyncio is None or loop is None or selected_tenant() is None or selected_schema():
+        return None
+    if not _ARE_QUERIES_PUBLIC.get() and (tenant := _tenant_of_queries(asyncio, loop)) is not None:
+        return tenant
+    asyncio._set_running_loop(None)  # a synchronous view may have started the loop in its thread
+    try:
+        return _own_tenant()
+    finally:
+        asyncio._set_running_loop(loop)
+
+
+@contextmanager
+def public_queries() -> Iterator[None]:
+    """Keep `hidden_tenant` from blocking, in a coroutine that has awaited its queries' schema."""
+    token = _ARE_QUERIES_PUBLIC.set(True)
+    try:
+        yield
+    finally:
+        _ARE_QUERIES_PUBLIC.reset(token)
+
+
+def _tenant_of_queries(asyncio: Any, loop: Any) -> Any:
+    answer: Future[Any] = Future()
+    ask = import_module("asgiref.sync").sync_to_async(lambda: answer.set_result(_own_tenant()))
+    asking = asyncio.Task(ask(), loop=loop, eager_start=True)  # its first step reaches the thread
+    try:
+        return answer.result(0 if asking.done() and asking.exception() else QUERY_THREAD_S)
+    except TimeoutError:
+        asking.cancel()
+        raise ConfigError(
+            "cannot determine the tenant of this call, because the thread for Django's queries is "
+            "busy or has ended; use raftmq.aio.send or AsyncCache during the request, or select "
+            "the tenant with schema_context"
+        ) from None
+
+
+def _own_tenant() -> Any:
+    return selected_tenant() if selected_schema() else None
 
 
 def scope_of_schema(schema: str | None) -> str | None:

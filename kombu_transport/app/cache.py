@@ -19,7 +19,7 @@ from msgspec.structs import asdict
 
 from broker.client import Cache, Client
 from broker.client.cache.cache import checked_options
-from broker.client.scopes import selected_schema
+from broker.client.scopes import callers_schema, selected_schema
 from kombu_transport.app.waiting_cache import WaitingCache
 from kombu_transport.config.options import parse_struct
 from kombu_transport.runtime.client import address_of_app
@@ -35,7 +35,7 @@ class _AppCache(WaitingCache):
     def _scope(self) -> object:
         # A value belongs to the schema that it was computed in, whichever tenant sent the task.
         is_schema = scope_function(self._app) is selected_schema
-        return selected_schema() if is_schema else current_scope(self._app)
+        return callers_schema() if is_schema else current_scope(self._app)
 
 
 def app_cache(app: Any, name: str, **options: Any) -> Cache:

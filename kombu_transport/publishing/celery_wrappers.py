@@ -6,11 +6,12 @@ RaftMQ connections and tasks.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from functools import wraps
 from typing import Any, Final
 
-from kombu_transport.patching import Patch
+from kombu_transport.patching import Patch, install
 from kombu_transport.publishing.chord_sends import identifying_send, marking_inherited
 from kombu_transport.publishing.sending import sending_once
 from kombu_transport.runtime.scope_context import applying_in_scope
@@ -90,6 +91,39 @@ def _redaction_for(app: Any) -> Callable[..., bool] | None:
     return redact_headers
 
 
+def patching_subclass(init: Callable[..., None], _: object) -> Callable[..., None]:
+    @wraps(init)
+    def init_and_patch(self: Any, /, *args: Any, **options: Any) -> None:
+        init(self, *args, **options)
+        if "tenant_schemas_celery.app" in sys.modules:
+            install(FIRST_APP_PATCHES)
+
+    return init_and_patch
+
+
+def sending_in_schema_of_view(send_task: Callable[..., Any], _: object) -> Callable[..., Any]:
+    @wraps(send_task)
+    def send_with_schema(self: Any, /, *args: Any, **options: Any) -> Any:
+        headers = options.get("headers") or {}
+        if _is_in_coroutine() and "_schema_name" not in headers and is_raftmq_app(self):
+            from kombu_transport.runtime.tenants import schema_headers
+
+            options["headers"] = {**headers, **schema_headers()}
+        return send_task(self, *args, **options)
+
+    return send_with_schema
+
+
+def _is_in_coroutine() -> bool:
+    from asyncio import get_running_loop  # Django has imported it
+
+    try:
+        get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
 def preserving_retry_headers(
     signature_from_request: Callable[..., Any], _: object
 ) -> Callable[..., Any]:
@@ -148,6 +182,16 @@ FIRST_APP_PATCHES: Final = (
         "celery.app.base:Celery.send_task",
         sending_once,
         "Kombu's retries have no overall deadline, and can queue a task twice.",
+    ),
+    Patch(
+        "celery.app.base:Celery.__init__",
+        patching_subclass,
+        "An application may import tenant-schemas-celery after these patches are installed.",
+    ),
+    Patch(
+        "tenant_schemas_celery.app:CeleryApp.send_task",
+        sending_in_schema_of_view,
+        "A task that an async view sends must run in the view's schema instead of the public one.",
     ),
     Patch(
         "celery.app.task:Task.apply",

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from broker.client.scopes import selected_schema
+from broker.client.scopes import callers_schema, selected_schema
 from broker.task_model.tenants import SCHEMA, SCOPE
 from broker.wire.unique import UNIQUE, UNIQUE_PREFIX
 from kombu_transport.envelope import DEDUPLICATION_ID
 from kombu_transport.publishing.sending import SENDING
 from kombu_transport.runtime.tenants import (
     request_with,
-    schema_of_queries,
     scope_function,
     scope_of_call,
 )
@@ -33,7 +32,7 @@ def with_scope(headers: dict[str, Any]) -> dict[str, Any]:
     scope = scope_of_call(sending.app, headers)
     may_merge = UNIQUE in headers or DEDUPLICATION_ID in headers
     if scope is None and may_merge and scope_function(sending.app) is selected_schema:
-        scope = schema_of_queries()  # too slow for every call in an async view
+        scope = callers_schema()  # an async task may have selected a schema for its queries
     return headers if scope is None else {**headers, SCOPE: scope}
 
 

@@ -5,10 +5,8 @@ This is also the only module that selects django-tenants' schemas.
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 from uuid import UUID
@@ -17,6 +15,8 @@ from kombu.utils.imports import symbol_by_name
 
 from broker.client.scopes import (
     has_django_tenants,
+    hidden_tenant,
+    public_queries,
     scope_of_schema,
     selected_schema,
     selected_tenant,
@@ -27,8 +27,6 @@ from broker.wire.keys import key_error
 from broker.wire.plain_values import plain
 
 _FUNCTION: Final = "_raftmq_scope_function"
-QUERY_THREAD_S: Final = 5.0
-"""Time for which a blocked event loop waits for the thread that runs its Django queries."""
 
 
 def scope_function(app: Any) -> Callable[[], object] | None:
@@ -58,7 +56,15 @@ def function_in_setting(app: Any, name: str) -> Any:
 def current_scope(app: Any) -> Any:
     """Return the result of the scope function, or else the running task's scope, or None."""
     function = scope_function(app)
-    scope = None if function is None else plain(function())
+    if function is None:
+        scope = None
+    elif (tenant := tenant_of_view()) is None:
+        scope = plain(function())
+    elif function is selected_schema:
+        scope = tenant.schema_name
+    else:
+        with in_schema(tenant):
+            scope = plain(function())
     if scope is None:
         if function is selected_schema and uses_schemas():
             return None  # the task has left its schema, and what it sends runs in the public one
@@ -66,6 +72,13 @@ def current_scope(app: Any) -> Any:
     if fault := key_error(str(scope) if isinstance(scope, UUID) else scope):
         raise ConfigError(f"the result of the {SCOPE} function {fault}")
     return str(scope)
+
+
+def tenant_of_view() -> Any:
+    """Return `hidden_tenant`, or None in a task that has its tenant in a header."""
+    if not has_django_tenants() or request_with(SCOPE) or request_with(SCHEMA):
+        return None
+    return hidden_tenant()
 
 
 def scope_of_call(app: Any, headers: Mapping[str, Any]) -> Any:
@@ -95,8 +108,11 @@ def uses_schemas() -> bool:
 
 
 def schema_headers() -> dict[str, str]:
-    """Return the header that tenant-schemas-celery would add to a task that is sent now."""
-    return {SCHEMA: sys.modules["django.db"].connection.schema_name} if uses_schemas() else {}
+    """Return the header of tenant-schemas-celery for a task that is sent now."""
+    if not uses_schemas():
+        return {}
+    tenant = tenant_of_view()
+    return {SCHEMA: (sys.modules["django.db"].connection if tenant is None else tenant).schema_name}
 
 
 def other_schemas() -> list[str]:
@@ -119,32 +135,10 @@ async def in_callers_schema(call: Callable[[], Any]) -> Callable[[], Any]:
     from asgiref.sync import sync_to_async
 
     tenant = await sync_to_async(selected_tenant)()
+    with public_queries():
+        if tenant is not None and not scope_of_schema(tenant.schema_name):
+            tenant = tenant_of_view() or tenant
     return call if tenant is None else in_schema(tenant)(call)
-
-
-def schema_of_queries() -> str | None:
-    """Return the schema of the calling coroutine's queries, or None outside a coroutine.
-
-    Django selects it in another thread, for which this blocks the loop. Raises `ConfigError` if
-    that thread stays busy, as it does if it is waiting for the loop.
-    """
-    try:
-        loop = asyncio.get_running_loop()
-    except RuntimeError:
-        return None
-    from asgiref.sync import sync_to_async
-
-    answer: Future[str | None] = Future()
-    ask = sync_to_async(lambda: answer.set_result(selected_schema()))
-    asking = asyncio.Task(ask(), loop=loop, eager_start=True)  # its first step reaches the thread
-    try:
-        return answer.result(QUERY_THREAD_S)
-    except TimeoutError:
-        asking.cancel()
-        raise ConfigError(
-            "cannot determine the tenant of this call, which blocks the event loop; await "
-            "raftmq.aio.send instead"
-        ) from None
 
 
 @contextmanager

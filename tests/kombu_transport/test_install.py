@@ -24,7 +24,7 @@ from celery import Celery
 Celery(broker="memory://").WorkController(pool="solo", hostname="w1@test")
 from kombu_transport import hooks, patching
 shared = (*hooks.FIRST_APP_PATCHES, *hooks.SETTINGS_PATCHES)
-print(patching._installed == {patch.target for patch in shared})
+print(patching._installed == {patch.target for patch in shared if "tenant" not in patch.target})
 print("broker" in sys.modules)
 """
 

@@ -24,7 +24,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any, Final, Generic, ParamSpec, TypeAlias, TypeVar
 
-from broker.client.scopes import has_django_tenants, scoped_name
+from broker.client.scopes import has_django_tenants, public_queries, scoped_name
 from broker.client.session.checks import (
     KEY_BYTES_MAX,
     check_text,
@@ -176,7 +176,10 @@ class CallKeys:
         if not has_django_tenants():
             return self.key_for(*args, **kwargs)
         scope = await import_module("asgiref.sync").sync_to_async(self._scope)()
-        return self._key_in(self._scope() if scope is None else scope, args, kwargs)
+        if scope is None:
+            with public_queries():
+                scope = self._scope()
+        return self._key_in(scope, args, kwargs)
 
     def _key_in(self, scope: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         call = name_of_call("key", self._key, self._function, args, kwargs)

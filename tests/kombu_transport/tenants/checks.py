@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 from contextlib import closing, suppress
+from uuid import uuid4
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -30,6 +31,7 @@ from kombu_transport.outbox.relay import relay_of
 from tests.kombu_transport.tenants import tasks
 from tests.kombu_transport.tenants.project import SOON_S, TENANTS, for_each, running_project, values
 from tests.kombu_transport.tenants.tasks import Note, app, append, read, render, stumble
+from tests.kombu_transport.tenants.views import HANDLERS, serve
 from tests.support.cluster import eventually
 
 PUBLIC_SCOPE = "public" if os.environ["TENANTS_SCOPE"] else None
@@ -259,3 +261,21 @@ def test_entry_without_a_tenant_runs_in_the_public_schema():
 
 def test_check_has_no_finding_about_the_scope():
     assert not [each for each in check_app(app) if "raftmq_scope" in each.subjects]
+
+
+@pytest.mark.parametrize("handler", HANDLERS)
+def test_blocking_calls_in_async_view_have_its_tenant(handler):
+    call_id = uuid4()  # all runs of these checks share a node
+
+    @tasks.app_cache(app, "views").memoize(name=str(call_id), key=())
+    def memoized(schema):
+        return schema
+
+    def view(schema):
+        once = read.apply_async([1], headers={"x-deduplication-id": str(call_id)})
+        chosen = read.apply_async([1], headers={"_schema_name": "south"})
+        return memoized(schema), [read.delay(1).id, once.id, chosen.id]
+
+    for tenant, (cached, ids) in zip(TENANTS, serve(handler, view), strict=True):
+        assert cached == tenant
+        assert values(map(app.AsyncResult, ids)) == [tenant, tenant, "south"]

@@ -18,6 +18,7 @@ from raftmq.errors import ConfigError
 from raftmq.outbox import outbox
 from tests.kombu_transport.tenants import plain_tasks as tasks
 from tests.kombu_transport.tenants.project import SOON_S, TENANTS, for_each, running_project, values
+from tests.kombu_transport.tenants.views import HANDLERS, serve
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -89,7 +90,7 @@ def test_concurrent_asgi_requests_have_their_own_scopes():
 
 
 def test_blocking_call_fails_if_its_tenant_cannot_be_determined(monkeypatch):
-    monkeypatch.setattr("kombu_transport.runtime.tenants.QUERY_THREAD_S", 0.05)
+    monkeypatch.setattr("broker.client.scopes.QUERY_THREAD_S", 0.05)
 
     async def view():
         release = threading.Event()
@@ -119,3 +120,24 @@ def test_unique_calls_merge_within_a_tenant():
 def test_each_tenant_has_its_own_locks():
     results = [*for_each(tasks.lock_name.delay), tasks.lock_name.delay()]
     assert values(results) == ["() scope=north", "() scope=south", "()"]
+
+
+def _echo(value):
+    return value
+
+
+@pytest.mark.parametrize("handler", HANDLERS)
+def test_blocking_calls_in_async_view_have_its_tenant(handler):
+    memoized = [each.memoize(name=handler, key=())(_echo) for each in (tasks.owners, cache.raftmq)]
+
+    def view(schema):
+        once = tasks.read.apply_async([schema, 1], headers={"x-deduplication-id": f"in {handler}"})
+        sent = once, tasks.render.delay(schema, 1, handler), tasks.lock_name.delay()
+        return [each(schema) for each in memoized], [each.id for each in sent]
+
+    answers = serve(handler, view)
+    for_each(lambda: call_of(tasks.render, "new", **{"x-unique-quiet": 0}).delay())
+    for tenant, (cached, ids) in zip(TENANTS, answers, strict=True):
+        assert cached == [tenant, tenant]
+        results = values(map(tasks.app.AsyncResult, ids))
+        assert results == [tenant, f"{tenant} new", f"() scope={tenant}"]

@@ -30,7 +30,8 @@ def values(results):
 def running_project(tasks, folder):
     call_command("migrate_schemas", "--shared", "--run-syncdb", verbosity=0)
     for tenant in TENANTS:
-        apps.get_model("customers.Customer").objects.create(schema_name=tenant)
+        customer = apps.get_model("customers.Customer").objects.create(schema_name=tenant)
+        customer.domains.create(domain=tenant)
         connection.cursor().execute(f"CREATE SCHEMA {tenant}")
     call_command("migrate_schemas", "--tenant", "--run-syncdb", verbosity=0)
     invoices = apps.get_model("billing.Invoice").objects
