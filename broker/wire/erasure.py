@@ -151,3 +151,4 @@ class Remaining(msgspec.Struct, kw_only=True):
     task_ids: list[str] = []  #: up to 1,000 task IDs of `messages`
     embedded: int = 0  #: records that contain the address only within a longer name
     embedded_task_ids: list[str] = []  #: up to 1,000 task IDs of those records
+    unreadable_messages: dict[str, int] = {}  #: compressed or encrypted messages, by queue

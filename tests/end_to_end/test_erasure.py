@@ -6,11 +6,13 @@ import json
 import pickle
 import urllib.request
 import uuid
+from base64 import b64encode
 
 import msgspec
 import pytest
-from celery import chord
+from celery import Celery, chord
 from click.testing import CliRunner
+from kombu.serialization import register, unregister
 
 from broker.actions.action import ReadAction
 from broker.actions.catalog import CLIENT_ACTIONS
@@ -204,6 +206,25 @@ def test_unfinished_work_and_schedule_entries_are_reported_and_kept(cluster, mon
         assert (remaining.messages, remaining.incomplete_queues) == ({"q": 1}, ["q"])
         assert (remaining.running_chords, remaining.schedule_entries) == (2, 1)
         erase_runs(client, TaskFilter(task=PAY))  # other tests count the runs of all virtual hosts
+
+
+def test_compressed_and_encrypted_messages_are_reported_as_not_searched(cluster):
+    url, hal = cluster.url.rstrip("/") + "/encoded", "hal@example.com"
+    register("sealed", lambda body: b64encode(json.dumps(body).encode()), None, "x/sealed")
+
+    def erase_hal():
+        done = CliRunner().invoke(cli, ["task", "erase", hal, "--yes", "--json", "--url", url])
+        return done.exit_code, json.loads(done.stdout)["remaining"]["unreadable_messages"]
+
+    with Celery(broker=url, set_as_current=False) as app:
+        for serializer in ("json", "pickle"):
+            app.send_task(PAY, ["other"], serializer=serializer)
+        assert erase_hal() == (0, {})
+        hidden = {"args": [hal], "argsrepr": "(...)"}
+        app.send_task(PAY, **hidden, compression="zlib")
+        app.send_task(PAY, **hidden, serializer="sealed", queue="sealed")
+    unregister("sealed")
+    assert erase_hal() == (1, {"celery": 1, "sealed": 1})
 
 
 def test_address_within_a_longer_name_is_reported_and_erased_on_request(cluster, client):

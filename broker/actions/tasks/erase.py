@@ -181,6 +181,12 @@ def _describe_remaining(remaining: Remaining) -> Iterator[str]:
             f"the search of {_names_text(remaining.incomplete_queues)} was cut short by too many, "
             "too large or inaccessible messages. Check the rest with `raftmq queue browse`"
         )
+    if unreadable := remaining.unreadable_messages:
+        messages = count_text(sum(unreadable.values()), "compressed or encrypted message")
+        yield (
+            f"not searched: {messages} in {_names_text(list(unreadable))}. Wait for the tasks or "
+            "remove the messages, and erase again"
+        )
     if remaining.incomplete_schedules:
         yield (
             f"not searched: unreadable schedule entries of "

@@ -112,6 +112,7 @@ def erase_runs(
         erasure.report_running({wanted.task_id})
     erasure.flush()
     remaining.messages = dict(Counter(sorted(each.queue for each in erasure.live_messages)))
+    remaining.unreadable_messages = dict(Counter(sorted(e.queue for e in erasure.unreadable)))
     remaining.unfinalized_tasks = sum(require_counts(q).unfinalized for q in own_queues(client))
     remaining.task_ids = _first_ids(erasure.live_messages.values())
     remaining.embedded = len(erasure.embedded)
@@ -172,6 +173,7 @@ class _Erasure:
         self.live_messages: dict[Found, str] = {}
         #: The task ID of each record that is kept because the address is part of a longer name.
         self.embedded: dict[object, str] = {}
+        self.unreadable: set[Found] = set()  #: messages that could not be searched, and are kept
         self._erases_embedded = embedded
         self._runs: list[tuple[int, int]] = []
         self._errors: dict[tuple[int, str, int], None] = {}
@@ -231,6 +233,7 @@ class _Erasure:
                 self._delete_dead_letters(page.dead_letters)
                 self.live_messages |= page.live_messages
                 self.embedded.update(page.embedded.items())
+                self.unreadable |= page.unreadable
                 is_complete &= page.is_complete
             if not is_complete:
                 remaining.incomplete_queues.append(queue.name)
@@ -239,6 +242,7 @@ class _Erasure:
         for letter in letters:
             self.live_messages.pop(letter, None)
             self.embedded.pop(letter, None)
+        self.unreadable -= letters
         self.erased.dead_letters += len(letters - self._counted_letters)
         if self._dry_run:
             self._counted_letters |= letters

@@ -29,6 +29,9 @@ BODY_CHARS_MAX: Final = 65_536
 PAGE_MESSAGES: Final = 100
 
 _STATES: Final = ("parked", "checked_out", "departing", "ready", "scheduled")
+_READABLE_TYPES: Final = tuple(
+    f"application/{name}" for name in ("x-python-serialize", "x-msgpack", "x-yaml")
+)
 _ESCAPED_BYTE: Final = re.compile(rb"\\x([89a-f][0-9a-f])")
 
 
@@ -39,6 +42,7 @@ class PageMatches(NamedTuple):
     live_messages: dict[Found, str]
     embedded: dict[Found, str]  #: messages that match only the wider phrase
     is_complete: bool  #: false if a body was too long, or messages were skipped
+    unreadable: frozenset[Found] = frozenset()  #: other messages, whose bodies are encoded
 
 
 def search_queue(
@@ -60,7 +64,12 @@ def search_queue(
             is_complete = lists_all_calls and all(
                 each.id in found or each.body_bytes <= BODY_CHARS_MAX for each in messages
             )
-            page = PageMatches(letters, {}, {}, is_complete)
+            unreadable = frozenset(
+                Found(queue.name, each.id, each.state)
+                for each in messages
+                if each.id not in found and not _is_readable(each)
+            )
+            page = PageMatches(letters, {}, {}, is_complete, unreadable)
             for each in near:
                 if (place := Found(queue.name, each.id, each.state)) not in letters:
                     kept = page.live_messages if each.id in found else page.embedded
@@ -93,6 +102,16 @@ def _is_erasable(message: MessageView, queue: QueueStatus) -> bool:
     # Deletion is permanent, so spare tasks that may only lack a binding or a first consumer.
     is_dead = queue.name != UNROUTABLE_TASKS and is_dead_letter(message, lambda _: queue_use(queue))
     return is_dead and message.state in ("ready", "parked") and not may_be_delayed(message)
+
+
+def _is_readable(message: MessageView) -> bool:
+    """Return False if the body is compressed, or is a task's and not in one of Kombu's formats."""
+    if message.headers.get("compression"):
+        return False
+    kind = message.properties.get("content_type")
+    if kind == "application/json" and message.task:
+        return message.body.lstrip().startswith(("[", "{"))
+    return not (message.task and kind) or kind in _READABLE_TYPES
 
 
 def _contains(message: MessageView, phrase: Phrase) -> bool:
