@@ -58,10 +58,10 @@ logger = logging.getLogger("kombu_transport.worker.finalizer")  # its released n
 RETRY_DELAYS_S: Final = (0.1, 1.0, 5.0)
 """Retry delays in seconds. The last value is used for all further attempts."""
 GIVE_UP_S: Final = 600
-"""Seconds after which the worker stops trying to store the final state of a removed task.
+"""Seconds after which the worker gives up on a removed task whose own data causes an error.
 
 At most 100 removed tasks per queue are in flight, so tasks whose state can never be stored would
-block the rest.
+block the rest. A failure of the backend blocks those too, so it is retried without a limit.
 """
 REMOVAL_THREADS: Final = 32
 _ONLY_STORES: Final = frozenset((PlanStep.STORE, PlanStep.CALL_ERRBACKS, PlanStep.ANNOUNCE))
@@ -193,7 +193,7 @@ class Finalizer:
             )
             return True
         is_overdue = request.message.ending >= REMOVED and time.monotonic() >= job.deadline
-        if is_overdue or is_hopeless(error):
+        if (is_overdue and _is_data_error(error)) or is_hopeless(error):
             text = "Giving up on finalizing task %s[%s]"
             logger.error(text, request.name, request.id, exc_info=error)
             return False
@@ -275,6 +275,13 @@ def _cannot_continue(job: _Job, error: Exception) -> bool:
         return not is_interruption(job.request.task.backend, error)
     # Celery raises these for a signature with invalid arguments or an unknown queue.
     return isinstance(error, TypeError | ValueError | LookupError) or is_hopeless(error)
+
+
+def _is_data_error(error: Exception) -> bool:
+    """Return whether an error concerns the task instead of the result backend."""
+    # Each database library defines its own class of that name; see PEP 249.
+    is_rejected = any(kind.__name__ == "DataError" for kind in type(error).__mro__)
+    return is_rejected or isinstance(error, TypeError | ValueError | LookupError | RecursionError)
 
 
 def _has_many_dependents(request: Any) -> bool:

@@ -148,8 +148,9 @@ def test_errback_that_raises_does_not_repeat_finalization(app, start_worker, ale
 
 
 def test_failing_backend_does_not_block_other_tasks(
-    app, url, start_worker, alert, alerts, tmp_path
+    app, url, start_worker, alert, alerts, tmp_path, monkeypatch
 ):
+    monkeypatch.setattr("kombu_transport.worker.finalizing.finalizer.GIVE_UP_S", 0)  # a long outage
     (store := tmp_path / "results").mkdir()
     app.conf.update(result_backend=f"file://{store}", result_backend_thread_safe=True)
     ran = threading.Event()

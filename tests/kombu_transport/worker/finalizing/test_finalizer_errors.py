@@ -1,5 +1,6 @@
 """Tests of the errors after which the finalizer stops retrying."""
 
+import sqlite3
 from types import SimpleNamespace
 
 import pytest
@@ -8,7 +9,7 @@ from celery.exceptions import BackendStoreError
 from broker.errors import AccessRefused, ContentTooLarge, ResourceExhausted
 from kombu_transport.errors import translate_error
 from kombu_transport.results.states import to_store_error
-from kombu_transport.worker.finalizing.finalizer import _cannot_continue
+from kombu_transport.worker.finalizing.finalizer import _cannot_continue, _is_data_error
 from kombu_transport.worker.finalizing.plans import is_hopeless
 from kombu_transport.worker.finalizing.reasons import FinalizeReason
 
@@ -27,3 +28,8 @@ def test_finalizer_stops_only_if_the_task_itself_is_rejected(wrap, kind, stops):
     error = wrap(kind("rejected"))
     assert is_hopeless(error) == stops
     assert _cannot_continue(SimpleNamespace(reason=FinalizeReason.MERGED), error) == stops
+
+
+def test_only_invalid_data_ends_the_retries_for_a_removed_task():
+    assert all(map(_is_data_error, [sqlite3.DataError(), ValueError()]))
+    assert not any(map(_is_data_error, [sqlite3.OperationalError(), OSError(), RuntimeError()]))
