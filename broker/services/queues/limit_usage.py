@@ -10,7 +10,12 @@ from typing import Final
 
 from broker.core.shard.machine import ShardMachine
 from broker.services.queues.fairness.keyed_queue import KeyedQueue
-from broker.services.queues.finalize.pending import MERGED_MAX, UNSORTED_MAX, WAITING_MAX
+from broker.services.queues.finalize.pending import (
+    MERGED_MAX,
+    UNSORTED_MAX,
+    WAITING_MAX,
+    limits_removed,
+)
 from broker.services.queues.queue import Queue
 from broker.services.queues.set_aside.commands import LISTS_MAX
 from broker.services.queues.unique.unique_queue import CALLS_PER_COPY_MAX, JOINED_MAX, UniqueQueue
@@ -55,8 +60,9 @@ def near_limits(queue: Queue, now_ms: int, volatile_max: int | None) -> list[Lim
     if queue.aside is not None:
         rows.append(("wait_lists_per_queue", len(queue.aside.lists), LISTS_MAX))
     if queue.ends.by_name and (pending := queue.pending_finalizations) is not None:
-        rows.append(("removed_messages_per_queue", len(pending.unsorted), UNSORTED_MAX))
-        rows.append(("unfinalized_per_queue", len(pending.waiting), WAITING_MAX))
+        if limits_removed(queue.context.features):
+            rows.append(("removed_messages_per_queue", len(pending.unsorted), UNSORTED_MAX))
+            rows.append(("unfinalized_per_queue", len(pending.waiting), WAITING_MAX))
         rows.append(("merged_calls_per_queue", len(pending.merged), MERGED_MAX))
     return [LimitUsage(name, used, most) for name, used, most in rows if is_near(used, most)]
 

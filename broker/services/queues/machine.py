@@ -24,7 +24,12 @@ from broker.errors import Code
 from broker.services.queues.consumers import Subscription, delivery_count_of
 from broker.services.queues.fairness.commands import TOO_MANY_KEYS, KeyCommands, can_track_key
 from broker.services.queues.fairness.keyed_queue import KeyedQueue
-from broker.services.queues.finalize.pending import WAITING_MAX, PendingFinalizations, cause_at
+from broker.services.queues.finalize.pending import (
+    WAITING_MAX,
+    PendingFinalizations,
+    cause_at,
+    limits_removed,
+)
 from broker.services.queues.queue import ENDING_BY_REASON, Queue
 from broker.services.queues.set_aside.commands import SetAsideCommands
 from broker.services.queues.state import SessionConsumers, ShardQueues
@@ -323,7 +328,9 @@ class QueueMachine(Machine):
         """Schedule finalization for a task that was dead-lettered without reaching a worker."""
         if transfer is not None and transfer.reason in ENDING_BY_REASON:
             cause = cause_at(self._context.now_ms, ENDING_BY_REASON[transfer.reason], DEAD_LETTER)
-            self._state.ends.track_removed(transfer.vhost, transfer.name, transfer.id, cause)
+            self._state.ends.track_removed(
+                transfer.vhost, transfer.name, transfer.id, cause, self._context.features
+            )
 
     def _enable_finalization(self, command: c.EndsBegin) -> None:
         self._state.ends.is_on = True
@@ -361,6 +368,8 @@ class QueueMachine(Machine):
         """
         self._context.freed_bytes += command.message_bytes
         awaited, room = frozenset(command.awaited), WAITING_MAX - len(pending.waiting)
+        if not limits_removed(self._context.features):
+            room = len(command.ids)
         for id, end in zip(command.ids, command.ends, strict=False):
             if pending.classify(id, is_awaited=id in awaited, has_room=room > 0):
                 room -= id in awaited

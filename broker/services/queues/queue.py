@@ -461,7 +461,11 @@ class Queue(QueueBase):
     def _schedule_finalization(self, id: int, ending: Ending, by: str = "") -> None:
         """Schedule finalization for a message that has been removed or parked."""
         self.ends.track_removed(
-            self.vhost, self.name, id, cause_at(self.context.now_ms, ending, by)
+            self.vhost,
+            self.name,
+            id,
+            cause_at(self.context.now_ms, ending, by),
+            self.context.features,
         )
 
     def schedule_finalization_of_waiting(self, ending: Ending, by: str) -> None:
@@ -476,7 +480,9 @@ class Queue(QueueBase):
         cause = cause_at(self.context.now_ms, ending, by)
         for ids in (*self.by_priority, *later):
             if ids is not None:
-                self.ends.track_all_removed(self.vhost, self.name, ids, cause)
+                self.ends.track_all_removed(
+                    self.vhost, self.name, ids, cause, self.context.features
+                )
 
     def _cancel_finalization(self, id: int, gone: WithdrawnMessage) -> None:
         """Cancel the pending finalization of a parked message that is being reactivated."""

@@ -440,7 +440,7 @@ class UniqueQueue(KeyedQueue):
         super().schedule_finalization_of_waiting(ending, by)
         joined = ReadyIds(array("Q", sorted(self.calls.joined)))
         cause = cause_at(self.context.now_ms, ending, by)
-        self.ends.track_all_removed(self.vhost, self.name, joined, cause)
+        self.ends.track_all_removed(self.vhost, self.name, joined, cause, self.context.features)
 
     def clear(self, out: Collection[int]) -> int:
         calls, self.calls = self.calls, UniqueCalls()

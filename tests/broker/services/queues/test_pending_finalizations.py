@@ -220,26 +220,33 @@ def test_removed_task_is_finalized_by_a_worker_that_comes_after_a_month() -> Non
     assert shop.got(shop.consumer()) == [("a", Ending.PURGED, WHO)]
 
 
-def test_pending_finalizations_are_limited_in_number_and_age(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(machine, "WAITING_MAX", 2)
+def test_removed_tasks_of_deleted_queue_are_kept_for_a_day() -> None:
     shop = RemovalCluster()
-    shop.send("a", "b", "c")
+    shop.send("a", "b")
     shop.ask(p.DeleteQueue, "q")
-    assert len(shop.history()) == 3 and shop.bodies() == 2
+    assert len(shop.history()) == 2 and shop.bodies() == 2
     shop.cluster.advance_clock(end_sorting.RETENTION_MS - HOUR_MS)
     assert shop.bodies() == 2
     shop.cluster.advance_clock(2 * HOUR_MS)
     assert shop.bodies() == 0
 
 
-def test_removed_tasks_waiting_to_be_recorded_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(unended, "UNSORTED_MAX", 2)
+@pytest.mark.parametrize(
+    ("module", "limit"),
+    [(unended, "UNSORTED_MAX"), (machine, "WAITING_MAX")],
+    ids=["new", "sorted"],
+)
+@pytest.mark.parametrize(("is_upgraded", "finalized"), [(True, 4), (False, 2)])
+def test_removed_tasks_are_limited_only_until_the_upgrade_is_finalized(
+    monkeypatch, module, limit, is_upgraded, finalized
+) -> None:
+    monkeypatch.setattr(module, limit, 2)
+    if not is_upgraded:
+        monkeypatch.setattr(unended, "Release", SimpleNamespace(V0_6=unended.Release.V0_6 + 1))
     shop = RemovalCluster({"x-max-length": 1})
     shop.send("a", "b", "c", "d")
     shop.ask(p.PurgeQueue, "q")
-    assert [id for id, *_ in shop.history()] == ["a", "b"]
+    assert len(shop.got(shop.consumer())) == finalized
 
 
 # --- dead letters -------------------------------------------------------------------------
