@@ -438,7 +438,7 @@ FEATURES: Final = (
     Feature(
         "detection of tenant-schemas-celery",
         "A task that an async view sends with `delay()` may run in the public schema.",
-        patches=("celery.app.base:Celery.__init__",),
+        patches=("celery.app.base:Celery.on_init",),
     ),
     Feature(
         "tenant-schemas-celery in async views",

@@ -91,10 +91,10 @@ def _redaction_for(app: Any) -> Callable[..., bool] | None:
     return redact_headers
 
 
-def patching_subclass(init: Callable[..., None], _: object) -> Callable[..., None]:
-    @wraps(init)
-    def init_and_patch(self: Any, /, *args: Any, **options: Any) -> None:
-        init(self, *args, **options)
+def patching_subclass(on_init: Callable[[Any], None], _: object) -> Callable[[Any], None]:
+    @wraps(on_init)
+    def init_and_patch(self: Any) -> None:
+        on_init(self)
         if "tenant_schemas_celery.app" in sys.modules:
             install(FIRST_APP_PATCHES)
 
@@ -184,7 +184,7 @@ FIRST_APP_PATCHES: Final = (
         "Kombu's retries have no overall deadline, and can queue a task twice.",
     ),
     Patch(
-        "celery.app.base:Celery.__init__",
+        "celery.app.base:Celery.on_init",
         patching_subclass,
         "An application may import tenant-schemas-celery after these patches are installed.",
     ),

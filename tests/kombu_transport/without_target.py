@@ -123,6 +123,8 @@ def main():
     gc.freeze()
     # Celery itself cannot read a setting without this operator.
     removable = [each for each in TARGETS if not each.endswith(":Settings.__getitem__")]
+    # Removing this override would also remove Celery's method, which is another target.
+    removable.remove("tenant_schemas_celery.app:CeleryApp.send_task")
     print(json.dumps({target: in_child(target) for target in ("", *removable)}))
 
 
