@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from broker.actions.action import Report
 from broker.actions.messages_as_text import not_found_text
+from broker.actions.queues import queue_status
 from broker.actions.tasks.pauses import set_aside_hint
 from broker.actions.tasks.retry_as_text import ERRBACKS_HINT, effect_lines
 from broker.cli.action_commands import print_report
@@ -18,6 +19,7 @@ from broker.cli.confirmation import confirm
 from broker.cli.connection import connected, options, per_second, seconds
 from broker.cli.progress import ProgressLine
 from broker.cli.terminal import echo
+from broker.errors import AccessRefused
 from broker.wire.queues import LIMIT_MAX, STATES
 from broker.wire.retry_effects import SKIP_ERRBACKS
 from broker.wire.status import count_text, printable
@@ -141,11 +143,16 @@ def change_messages(
             change = sel.action_of(client, queue, verb, target, dry_run=dry_run)
             return ObservedAction(client, verb, change, skip_errbacks=skip_errbacks)
 
-        def finish(outcome: ActionResult, action: ObservedAction, found: set[str]) -> None:
+        def finish(
+            outcome: ActionResult, action: ObservedAction, found: set[str], *, is_full: bool = False
+        ) -> None:
             if not outcome.matched:
                 suggest_task_names(client, chosen)
             missing = [id for id in ids if id not in found]
-            print_report(_report(outcome, action, verb, missing, dry_run=dry_run), as_json)
+            report = _report(outcome, action, verb, missing, dry_run=dry_run)
+            if is_full and outcome.done:
+                report = _with_unfinalized(report, queue_status(client, queue).unfinalized)
+            print_report(report, as_json)
 
         if dry_run or not yes:
             preview = observed(dry_run=True)
@@ -162,8 +169,29 @@ def change_messages(
                 echo(line, err=True)
             confirm(f"{verb.capitalize()} {what}?", yes=False)
         action = observed(dry_run=False)
+        is_full = verb == "remove" and _is_out_of_space(client)
         outcome, found = _apply_to_all(client, chosen, action, ids, rate=pace)
-        finish(outcome, action, found)
+        finish(outcome, action, found, is_full=is_full)
+
+
+def _is_out_of_space(client: Client) -> bool:
+    """Return whether the cluster rejects new messages, or False if the role may not see that."""
+    try:
+        return bool(client.inspect("status")["signs"]["no_room"])
+    except AccessRefused:
+        return False
+
+
+def _with_unfinalized(report: Report, count: int) -> Report:
+    """Add the removed tasks that a full cluster may discard before a worker finalizes them."""
+    if not count:
+        return report
+    line = (
+        f"not finalized yet: {count_text(count, 'task')}. The cluster is full, so it may discard "
+        "them, which leaves them PENDING without calling their errbacks. "
+        "Start a worker for the queue"
+    )
+    return Report(f"{report.text}\n{line}", {**report.shown, "unfinalized": count}, True)
 
 
 def suggest_task_names(client: Client, chosen: list[Selection]) -> None:

@@ -263,7 +263,7 @@ class SpaceService(Service):
             f"all {kind}" if kind == REMOVED else f"the oldest {percent_text(share)} of the {kind}"
             for kind, share in shares.items()
         )
-        log = cluster.warn if RESULTS in shares else cluster.log
+        log = cluster.warn if RESULTS in shares or REMOVED in shares else cluster.log
         log(f"node {node} is low on {resource_text(gauge.resource)}: deleting {what}")
 
     def _sheddable_usage(self) -> list[Usage]:

@@ -14,7 +14,7 @@ from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
-from celery import chain
+from celery import Celery, chain
 from kombu import Connection
 from kombu.exceptions import OperationalError
 
@@ -259,6 +259,29 @@ def test_full_single_node_reports_why_it_rejects_messages(tmp_path: Path) -> Non
                 lambda: "is accepting new messages again" in node.log(), 5, "a line in the log"
             )
             assert "room" not in raftmq("doctor", "--url", cluster.url, cwd=tmp_path).stdout
+
+
+def test_purge_of_full_cluster_reports_tasks_that_may_get_no_final_state(tmp_path: Path) -> None:
+    with small_stores(tmp_path, 1) as cluster:
+        cluster.wait_ready()
+
+        def purge():
+            words = ("queue", "purge", "celery", "--yes", "--json", "--url", cluster.url)
+            done = raftmq(*words, cwd=tmp_path)
+            return done.returncode, json.loads(done.stdout).get("unfinalized", 0) > 0
+
+        def stays_full():
+            with suppress(kombu_transport.errors.StorageFull):
+                while True:
+                    app.send_task("work", ["x" * BODY_BYTES])
+            return "are rejected" in raftmq("status", "--url", cluster.url, cwd=tmp_path).stdout
+
+        with Celery(broker=cluster.url, set_as_current=False) as app:
+            app.send_task("work")
+            assert purge() == (0, False)
+            eventually(stays_full, 20.0, "the node to refuse messages")
+        assert purge() == (1, True)
+        eventually(lambda: not space_warnings(cluster), 30.0, "room for new messages")
 
 
 def test_consumed_messages_do_not_fill_data_files(tmp_path: Path) -> None:
