@@ -252,8 +252,11 @@ def _results_advice(signs: Signs) -> str:
     """Return a sentence to append if results use the most space, because workers free none."""
     if not signs.usage or signs.usage[0].kind != RESULTS:
         return ""
-    size = bytes_text(signs.usage[0].bytes)
-    return f" Task results take about {size}: lower result_expires, or {DELETE_RESULTS}."
+    size = signs.usage[0].bytes
+    if all(size < each.reserve for each in signs.resources):
+        return ""  # deleting that little would not help
+    advice = f"lower result_expires, or {DELETE_RESULTS}"
+    return f" Task results take about {bytes_text(size)}: {advice}."
 
 
 @rule(
