@@ -21,7 +21,7 @@ import celery
 import django
 from django.conf import settings
 
-from kombu_transport import patching
+from kombu_transport import patching, transport_patches
 from kombu_transport.internals import FEATURES
 from kombu_transport.worker.degradation import check_features
 from tests.kombu_transport.patch_tables import TABLES, patches_in
@@ -32,7 +32,15 @@ CLASSES = {
     "consumer:pool.": "celery.concurrency.prefork:TaskPool.",
     "consumer:": "celery.worker.consumer:Consumer.",
 }
-NOT_BY_WORKER = ("COMMAND_LINE", "FLOWER", "OUTBOX", "DJANGO_OUTBOX", "SQLALCHEMY", "RESULT")
+NOT_BY_WORKER = (
+    "POOL",
+    "COMMAND_LINE",
+    "FLOWER",
+    "OUTBOX",
+    "DJANGO_OUTBOX",
+    "SQLALCHEMY",
+    "RESULT",
+)
 TARGETS = sorted({target for each in FEATURES for target in (*each.patches, *each.names)})
 
 
@@ -114,8 +122,11 @@ def main():
     ]
     modules += ["kombu_transport.transport", "kombu_transport.worker.startup"]
     modules += ["celery.concurrency.prefork", "celery.worker.components"]
+    # The transport installs these when it is imported, which is before a target is removed.
+    pool_patches, transport_patches.POOL_PATCHES = transport_patches.POOL_PATCHES, ()
     for module in (*modules, "kombu_transport.check.application"):
         import_module(module)
+    transport_patches.POOL_PATCHES = pool_patches
     assert not patching._installed
     for each in gc.get_objects():
         if type(each) is FunctionType:

@@ -28,11 +28,16 @@ def test_response_is_cached_until_expiry_but_error_is_not() -> None:
     assert shared.get("a", make) == 3
 
 
-def test_responses_are_not_shared_across_vhosts_or_filters() -> None:
+def test_responses_are_not_shared_across_vhosts_roles_or_filters() -> None:
     made, numbers = endpoint(ShowTaskStats, lambda change: change), count()
     empty = aggregate_stats([], since_ms=0, until_ms=0, now_ms=0, step_ms=1, task="")
     tasks = SimpleNamespace(numbers=lambda *_, **how: replace(empty, now_ms=next(numbers)))
-    shop, other = (SimpleNamespace(tasks=tasks, address=SimpleNamespace(vhost=v)) for v in "so")
-    asked = [(shop, ""), (shop, ""), (other, ""), (shop, "pay")]
+    shop, other, monitor = (
+        SimpleNamespace(
+            tasks=tasks, address=SimpleNamespace(vhost=vhost), asker=SimpleNamespace(reader=reader)
+        )
+        for vhost, reader in (("shop", "app"), ("other", "app"), ("shop", "monitor"))
+    )
+    asked = [(shop, ""), (shop, ""), (other, ""), (shop, "pay"), (monitor, "")]
     answers = [json.loads(made.answer(client, task=task)) for client, task in asked]
-    assert [each["now_ms"] for each in answers] == [0, 0, 1, 2]
+    assert [each["now_ms"] for each in answers] == [0, 0, 1, 2, 3]
