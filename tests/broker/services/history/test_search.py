@@ -35,6 +35,10 @@ CAUSES = ("KeyError: 'currency'", "KeyError: 'amount'", "Timeout: after # s")
 FAILED = ("failure", "rejected", "lost")
 
 
+def arguments_of(count: int) -> str:
+    return f"({count % 90}, 'Größe_{count % 7}')"
+
+
 def followers_of(count: int) -> tuple[Follower, ...]:
     return (Follower(f"next-{count // 9}", "t", f"header-{count // 20}", f"group-{count // 70}"),)
 
@@ -60,7 +64,7 @@ def history():
                         chance.choice(NAMES),
                         state,
                         f"id-{count}",
-                        arguments=f"({count % 90}, 'Größe_{count % 7}')",
+                        arguments=arguments_of(count),
                         worker=f"w{count // 200}@web",
                         key=f"customer-{count % 11}",
                         root_id=f"id-{count - count % 5}" if count % 5 else "",
@@ -80,7 +84,8 @@ def history():
 
 
 def naive(run: TaskRun, wanted: TaskFilter) -> bool:
-    said = " ".join((run.task, run.arguments, run.worker, run.key, run.error, run.message))
+    arguments = arguments_of(int(run.task_id[3:]))  # hidden ones are found too
+    said = " ".join((run.task, arguments, run.worker, run.key, run.error, run.message))
     words = set(re.findall(r"[^\W_]+", wanted.text.lower()))
     return all(
         (
