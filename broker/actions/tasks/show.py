@@ -20,11 +20,13 @@ from broker.task_model.task_json import UNREADABLE, decode_task_json
 from broker.wire.plain_values import map_strings
 from broker.wire.redaction import redact
 from broker.wire.secret_arguments import is_redacted
-from broker.wire.task_ends import CHORD_ERROR, RESULT_KEY, EndState
+from broker.wire.task_ends import CHORD_ERROR, RESULT_KEY, RETRIABLE, STATE_NAMES, EndState
 from broker.wire.tasks import HistoryGap
 
 RAISED: Final = ("FAILURE", "RETRY", "REVOKED")
 """The states in which Celery stores an exception as the result."""
+_SHOWN_STATES: Final = tuple(STATE_NAMES[state] for state in RETRIABLE)
+"""The outcomes of the runs whose arguments the history shows."""
 
 
 class TaskPlace(msgspec.Struct, frozen=True):
@@ -178,7 +180,12 @@ def _displayed(result: TaskResult, arguments: str, last: TaskRun | None) -> Task
         isinstance(result.result, dict) and result.result.get("exc_type") == CHORD_ERROR
     )
     is_unsent = result.raftmq_unsent or is_chord_error
-    if not (is_unsent or is_redacted(arguments) or is_redacted(result.argsrepr or "")):
+    is_masked = is_unsent or is_redacted(arguments) or is_redacted(result.argsrepr or "")
+    if last is not None and last.state not in _SHOWN_STATES and is_redacted(last.arguments):
+        result = msgspec.structs.replace(
+            result, args=None, kwargs=None, argsrepr=None, kwargsrepr=None
+        )
+    if not is_masked:
         return result
     result = msgspec.structs.replace(result, args=None, kwargs=None)
     if result.status not in RAISED or not isinstance(result.result, dict):
