@@ -83,6 +83,7 @@ class FoundErasable(msgspec.Struct, frozen=True, array_like=True):
     next: tuple[int, ...] | None
     left: int = 0  #: number of runs still to be scanned
     embedded: bool = False  #: every node applied `FindErasable.embedded`; older ones ignore it
+    truncated: dict[str, int] = {}  #: see `Remaining.truncated_runs`
 
 
 class ErasableQuestion(msgspec.Struct, frozen=True, array_like=True):
@@ -101,6 +102,7 @@ class ErasableStep(msgspec.Struct, frozen=True, array_like=True):
     before: int  #: cursor for the next step; 0 if the search is complete
     left: int = 0
     embedded: bool = False  #: the question's `embedded` was applied
+    truncated: dict[str, int] = {}  #: see `Remaining.truncated_runs`
 
 
 class EraseRuns(ClientOperation, frozen=True, tag=122):
@@ -137,8 +139,8 @@ ErasureCommand: TypeAlias = RunsErase | ErasureFinish
 class Remaining(msgspec.Struct, kw_only=True):
     """Data that an erasure does not delete, and that can bring the erased data back.
 
-    Except for `unfinalized_tasks`, `embedded` and the `messages` of running tasks that have a
-    checkpoint, it is searched only if a phrase is the only filter.
+    Except for `unfinalized_tasks`, `embedded`, `truncated_runs` and the `messages` of running tasks
+    that have a checkpoint, it is searched only if a phrase is the only filter.
     """
 
     unfinalized_tasks: int = 0  #: removed or lost tasks, whether or not they match
@@ -152,3 +154,5 @@ class Remaining(msgspec.Struct, kw_only=True):
     embedded: int = 0  #: records that contain the address only within a longer name
     embedded_task_ids: list[str] = []  #: up to 1,000 task IDs of those records
     unreadable_messages: dict[str, int] = {}  #: compressed or encrypted messages, by queue
+    #: runs that do not match, but whose arguments the history has only in part, by task name
+    truncated_runs: dict[str, int] = {}

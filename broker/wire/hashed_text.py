@@ -50,13 +50,22 @@ _GENERATED_WORDS: Final = re.compile(
     rf"(?<!{LETTER})(?<![%\\])((?:{GENERATED.pattern}){LETTER}*)(?!{LETTER}|[%\\])"
 )
 _MAY_BE_GENERATED: Final = re.compile(r"-[0-9a-f]{2,4}-")
+_WHOLE_CHARS_MAX: Final = 2048
+_PIECES: Final = re.compile(r".{1,128}[^ \n]*", re.DOTALL)
+"""Cuts a text before whitespace, which no token contains or looks across."""
 _MARKS: Final = re.compile(f"([{_WORD}{_SYMBOL}{_IDEOGRAPH}])")
 
 
-class HashedText(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class HashedText(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     salt: bytes
     skeleton: str  #: ASCII punctuation and whitespace, with a mark for each token
     hashes: bytes
+    is_partial: bool = False  #: the call has arguments that are neither here nor in `whole`
+    whole: bytes = b""
+    """For truncated arguments, the encoded `HashedText` of all their values, from the worker.
+
+    Only erasure reads it, so it adds nothing to the summary of a block.
+    """
 
     def split_hashes(self) -> list[bytes]:
         hashes = self.hashes
@@ -65,6 +74,17 @@ class HashedText(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 decode_hashed_text: Final = msgspec.msgpack.Decoder(HashedText).decode
+
+
+def validated_hashed_text(data: bytes) -> HashedText | None:
+    """Decode a client's `HashedText`. Return None if a search could not read it."""
+    try:
+        text = decode_hashed_text(data)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+    tokens = sum(map(text.skeleton.count, _UNKNOWN))
+    is_valid = len(text.salt) == SALT_BYTES and len(text.hashes) == tokens * HASH_BYTES
+    return HashedText(text.salt, text.skeleton, text.hashes, text.is_partial) if is_valid else None
 
 
 def _split(text: str) -> tuple[str, list[str]]:
@@ -77,6 +97,10 @@ def _split(text: str) -> tuple[str, list[str]]:
     ):
         parts = _ASCII_WORDS.split(text)
         return _WORD.join(parts[::2]), parts[1::2]
+    if len(text) > _WHOLE_CHARS_MAX and len(pieces := _PIECES.findall(text)) > 1:
+        # Most pieces of a long text are plain ASCII, which is split five times as fast.
+        split = [_split(piece) for piece in pieces]
+        return "".join(each for each, _ in split), [t for _, tokens in split for t in tokens]
     parts = _TOKENS.split(text)
     symbols, words = parts[1::3], parts[2::3]
     tokens = [symbol or word for symbol, word in zip(symbols, words, strict=True)]
@@ -96,7 +120,7 @@ class TextHasher:
         self._salt = salt = blake2s(seed, digest_size=SALT_BYTES).digest()
         self._hash = lru_cache(CACHED_WORDS_MAX)(partial(_hash, salt))
 
-    def encode(self, text: str) -> bytes:
+    def encode(self, text: str, *, is_partial: bool = False, whole: bytes = b"") -> bytes:
         """Return the encoded `HashedText` of a string."""
         text = text.lower()
         pieces = _GENERATED_WORDS.split(text) if _MAY_BE_GENERATED.search(text) else [text]
@@ -106,7 +130,8 @@ class TextHasher:
             skeleton, tokens = _split(piece)
             skeletons.append(skeleton)
             hashes += map(self._hash, tokens)
-        return _encode(HashedText(self._salt, _GENERATED_EDGE.join(skeletons), b"".join(hashes)))
+        skeleton = _GENERATED_EDGE.join(skeletons)
+        return _encode(HashedText(self._salt, skeleton, b"".join(hashes), is_partial, whole))
 
 
 class HashedSearch:

@@ -8,11 +8,12 @@ whole, because a part of a string may be a part of a link or of a card number.
 from __future__ import annotations
 
 import re
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
-from broker.wire.hashed_text import TextHasher
+from broker.wire.hashed_text import HashedText, TextHasher, decode_hashed_text
 from broker.wire.redaction import MASK
 from broker.wire.search_words import words_of
 from broker.wire.secret_arguments import MASKED, NOT_KEPT
@@ -24,6 +25,7 @@ from broker.wire.task_ends import (
     RETRIABLE,
     EndState,
     TaskEnd,
+    encode_end,
     truncate_text,
 )
 
@@ -93,12 +95,34 @@ def may_hide(end: TaskEnd) -> bool:
     return not (end.state in RETRIABLE or _ONLY_IDENTIFIERS.fullmatch(end.arguments))
 
 
-def hide_arguments(end: TaskEnd, shown_chars: int, hasher: TextHasher) -> TaskEnd:
+def is_truncated(arguments: str) -> bool:
+    """Return whether Celery or the run record may have left a part of the arguments out."""
+    if "..." in arguments and arguments != "...":
+        # Celery never omits all of `args` or `kwargs`, so these come from a sender that hides them.
+        return "…" in arguments or "..." in arguments.removeprefix("(...)").removesuffix("{...}")
+    return "…" in arguments
+
+
+def may_lack_arguments(end: TaskEnd) -> bool:
+    """Return whether a stored run lacks a part of its arguments, even as hashes."""
+    if isinstance(end.kept, bytes):
+        return decode_hashed_text(end.kept).is_partial
+    return end.kept is None and is_truncated(end.arguments)
+
+
+def hide_arguments(
+    end: TaskEnd, shown_chars: int, hasher: TextHasher, whole: HashedText | None = None
+) -> TaskEnd:
     """Return a run that did not fail as the history stores it.
 
     Args:
         shown_chars: See `RunReport`.
+        whole: See `HashedText.whole`.
     """
+    is_partial = is_truncated(end.arguments) if whole is None else whole.is_partial
+    encode = partial(
+        hasher.encode, is_partial=is_partial, whole=b"" if whole is None else encode_end(whole)
+    )
     cut = max(0, len(end.arguments) - shown_chars)
     private, label = end.arguments[:cut], end.arguments[cut:]
     shown = identifiers_only(private)
@@ -106,13 +130,13 @@ def hide_arguments(end: TaskEnd, shown_chars: int, hasher: TextHasher) -> TaskEn
         # An errback is recognized by this ID, which need not be a UUID.
         shown = shown.replace(MASKED, parent, 1) if shown.startswith(MASKED, 1) else shown
     if shown == private:
-        return end
+        return end if whole is None else replace(end, kept=encode(""))
     message = end.message
     if _has_own_message(end):
         message = _without_words(message, set(words_of(private)).difference(words_of(shown)))
     text = end.arguments if message == end.message else f"{end.arguments} {end.message}"
     arguments = truncate_text(shown, max(1, ARGUMENTS_MAX - len(label))) + label
-    return replace(end, arguments=arguments, message=message, kept=hasher.encode(text))
+    return replace(end, arguments=arguments, message=message, kept=encode(text))
 
 
 def _has_own_message(end: TaskEnd) -> bool:

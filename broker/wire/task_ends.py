@@ -109,7 +109,8 @@ class TaskEnd(msgspec.Struct, array_like=True, gc=False):
     kept: KeptMessage | bytes | None = None
     """A failed run's message, or the encoded `HashedText` of another run's hidden arguments.
 
-    Only nodes write the latter, from `Release.V0_6`, and they never send it to a client.
+    Nodes write the latter from `Release.V0_6`, and never send it to a client. In a worker's report,
+    it is the `HashedText.whole` of truncated arguments.
     """
     group_index: _Number = UNKNOWN  #: zero-based position in its group
     followers: Annotated[tuple[Follower, ...], Meta(max_length=FOLLOWERS_MAX)] = ()

@@ -15,6 +15,7 @@ CHORD_UNLOCK: Final = "celery.chord_unlock"
 
 _PUNCTUATION: Final = str.maketrans("", "", "()[],'\"\\ ")
 """Characters ignored in comparisons, because serialization turns tuples into lists."""
+_LONG_CHARS: Final = 256
 
 
 def keep_hidden(app: Any, request: Any, retry: Any) -> None:
@@ -38,6 +39,15 @@ def _hides_arguments(app: Any, request: Any) -> bool:
         and _comparable(shown) != _comparable(default[name])
         for name in REPR_HEADERS
     )
+
+
+def is_same_repr(shown: object, default: str) -> bool:
+    """Return whether a header is Celery's own `repr`, rather than one that hides something.
+
+    Serialization changes a few characters, and with them the place where a long one is truncated.
+    """
+    short, long = sorted((_comparable(shown), _comparable(default)), key=len)
+    return short == long or (len(short) > _LONG_CHARS and long.startswith(short.rstrip(".{}:")))
 
 
 def _comparable(shown: object) -> str:

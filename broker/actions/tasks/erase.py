@@ -187,6 +187,12 @@ def _describe_remaining(remaining: Remaining) -> Iterator[str]:
             f"not searched: {messages} in {_names_text(list(unreadable))}. Wait for the tasks or "
             "remove the messages, and erase again"
         )
+    if truncated := remaining.truncated_runs:
+        yield (
+            f"not fully searched: {count_text(sum(truncated.values()), 'run')} of "
+            f"{_names_text(list(truncated))} whose arguments the history has only in part. Erase "
+            "them with --task or --task-id and no phrase, or let them expire"
+        )
     if remaining.incomplete_schedules:
         yield (
             f"not searched: unreadable schedule entries of "

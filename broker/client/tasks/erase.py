@@ -103,11 +103,16 @@ def erase_runs(
         wider = Phrase(text, embedded=True)
         erasure.add_queues(Phrase(text, embedded=embedded), wider, progress)
         _find_schedule_entries(client, wider, remaining)
-        for found in _search(client, Source.RESULTS, wanted, progress, embedded):
-            erasure.add_results(erasure.select(Source.RESULTS, found))
+        for step in _search(client, Source.RESULTS, wanted, progress, embedded):
+            erasure.add_results(erasure.select(Source.RESULTS, step.found))
+    truncated = Counter[str]()
     for source, add in ((Source.LAST_ERRORS, erasure.add_errors), (Source.RUNS, erasure.add_runs)):
-        for found in _search(client, source, wanted, progress, embedded):
-            add(erasure.select(source, [each for each in found if selects_task(each.task)]))
+        for step in _search(client, source, wanted, progress, embedded):
+            add(erasure.select(source, [each for each in step.found if selects_task(each.task)]))
+            truncated.update(step.truncated)
+    remaining.truncated_runs = {
+        name: n for name, n in truncated.most_common() if selects_task(name)
+    }
     if filters == ["task_id"]:
         erasure.report_running({wanted.task_id})
     erasure.flush()
@@ -147,7 +152,7 @@ def _search(
     wanted: TaskFilter,
     progress: ProgressReporter,
     erases_embedded: bool,
-) -> Iterator[list[Erasable]]:
+) -> Iterator[wire.FoundErasable]:
     after: tuple[int, ...] | None = ()
     is_address = "@" in wanted.text
     while after is not None:
@@ -159,7 +164,7 @@ def _search(
             raise PreconditionFailed("upgrade all nodes to erase an address within longer names")
         what = source.name.lower().replace("_", " ")
         progress(f"searching {what}" + (f": {step.left:,} left" if step.left else ""))
-        yield step.found
+        yield step
         after = step.next
 
 

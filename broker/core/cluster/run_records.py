@@ -7,19 +7,37 @@ from functools import lru_cache
 from broker.core.cluster.cluster import Cluster
 from broker.wire.expected_errors import reports_expected
 from broker.wire.features import Release
-from broker.wire.hashed_text import TextHasher
+from broker.wire.hashed_text import TextHasher, validated_hashed_text
 from broker.wire.hidden_arguments import hide_arguments, may_hide
-from broker.wire.task_ends import EndState, decode_end, decode_report, encode_end
+from broker.wire.task_ends import (
+    END_BYTES_MAX,
+    RETRIABLE,
+    EndState,
+    decode_end,
+    decode_report,
+    encode_end,
+)
 
 
 def logged_run_record(cluster: Cluster, data: bytes) -> bytes:
     """Return a run record in a form that every replica can apply, or b"" if it is invalid."""
-    if (end := decode_end(data)) is None or isinstance(end.kept, bytes):
+    if (end := decode_end(data)) is None:
         return b""
+    whole = None
+    if isinstance(end.kept, bytes):
+        if end.state in RETRIABLE or (whole := validated_hashed_text(end.kept)) is None:
+            return b""
+        end.kept = None
     # A node of an earlier release could not find a hashed run, so its erasures would miss it.
-    if may_hide(end) and cluster.shard_zero.machine.features >= Release.V0_6:
+    if (whole or may_hide(end)) and cluster.shard_zero.machine.features >= Release.V0_6:
         shown_chars = 0 if (report := decode_report(data)) is None else report.shown_chars
-        return encode_end(hide_arguments(end, shown_chars, _hasher(cluster.node, cluster.boot)))
+        hasher = _hasher(cluster.node, cluster.boot)
+        logged = encode_end(hide_arguments(end, shown_chars, hasher, whole))
+        if len(logged) > END_BYTES_MAX:  # `apply` would drop the record
+            logged = encode_end(hide_arguments(end, shown_chars, hasher))
+        return logged
+    if whole is not None:
+        return encode_end(end)
     if not reports_expected(data, end):
         return data
     end.state = EndState.FAILURE if cluster.lacks(Release.V0_3) else EndState.EXPECTED

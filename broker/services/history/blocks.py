@@ -1,7 +1,8 @@
 """Packs task history rows into blocks, with summaries that let searches skip blocks.
 
     value     zlib of msgpack [EndedTask, ...]
-    summary   msgpack [kinds, prints, causes, masks_ids, has_reruns, roots, stopped_roots, salts]
+    summary   msgpack [kinds, prints, causes, masks_ids, has_reruns, roots, stopped_roots, salts,
+                       has_truncated]
       kinds   each distinct (virtual host, queue, task, state, error)
       prints  fingerprints: 3 bytes of the CRC-32 of each distinct word, ID, worker, key and cause
       causes  msgpack [(kind, FailureCause), ...] for the failed tasks
@@ -26,6 +27,7 @@ from broker.services.history.history import ROW_BYTES, Row
 from broker.wire.failure_causes import failure_of, mask_random_ids, plain_cause_of
 from broker.wire.failure_folding import fold_causes
 from broker.wire.hashed_text import decode_hashed_text
+from broker.wire.hidden_arguments import may_lack_arguments
 from broker.wire.search_words import words_of
 from broker.wire.task_ends import FAILED, STOPPED, TaskEnd, is_derived_id, is_rerun
 from broker.wire.tasks import EndedTask, FailureCause, HistorySeal, HistoryThin, add_causes
@@ -51,6 +53,8 @@ class Summary(msgspec.Struct, frozen=True, array_like=True, gc=False):
     roots: bytes | None = None  #: None in blocks from earlier releases
     stopped_roots: bytes | None = None
     salts: tuple[bytes, ...] = ()
+    #: a run has `HashedText.whole` or lacks some arguments; true in blocks from earlier releases
+    has_truncated: bool = True
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -209,6 +213,8 @@ def _summary(rows: list[EndedTask]) -> Summary:
         roots=_pack_roots(ends),
         stopped_roots=_pack_roots(end for end in ends if end.state in STOPPED),
         salts=tuple(sorted({text.salt for text in hashed})),
+        has_truncated=any(text.whole or text.is_partial for text in hashed)
+        or any(may_lack_arguments(end) for end in ends if end.kept is None),
     )
 
 

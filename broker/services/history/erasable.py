@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import zlib
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -24,7 +25,8 @@ from broker.services.history.statistics import ByName
 from broker.services.history.summaries import SummaryCache, block_of
 from broker.wire.erasure import Erasable, ErasableQuestion, ErasableStep
 from broker.wire.expected_errors import as_failure
-from broker.wire.hashed_text import HashedSearch, decode_hashed_text
+from broker.wire.hashed_text import HashedSearch, HashedText, decode_hashed_text
+from broker.wire.hidden_arguments import may_lack_arguments
 from broker.wire.phrases import Phrase
 from broker.wire.search_words import searchable_text
 from broker.wire.task_counts import decode_pages, unpack_page
@@ -49,6 +51,7 @@ class ErasableSearch:
     def runs(self, summaries: SummaryCache) -> ErasableStep:
         """Return the next batch of matching runs, newest first."""
         history, found, units = self._machine.history, list[Erasable](), 0
+        unsearched = Counter[str]()
         lowest = history.first_since(self._filter.since_ms)
         before = min(self._question.before, history.next)
         while before > lowest and units < UNITS_MAX:
@@ -61,8 +64,13 @@ class ErasableSearch:
                 first = history.firsts[at]
                 rows, cost = self._candidates_in_block(at, summaries)
                 units += cost
-            numbered = (each for each in reversed(rows) if each[0] < before)
-            found += [self._erasable(row, number) for number, row in numbered if self._matches(row)]
+            for number, row in reversed(rows):
+                if number >= before or not self._filter.matches(row):
+                    continue
+                if not self._phrase or self._has(row.end, self._phrase):
+                    found.append(self._erasable(row, number))
+                elif may_lack_arguments(row.end):
+                    unsearched[row.end.task] += 1
             units += 5 * len(rows)
             before = first
         return ErasableStep(
@@ -70,6 +78,7 @@ class ErasableSearch:
             before if before > lowest else 0,
             max(0, before - lowest),
             self._question.embedded,
+            dict(unsearched),
         )
 
     def _candidates_in_block(
@@ -89,6 +98,7 @@ class ErasableSearch:
         data = zlib.decompress(block.value)
         may_match = (
             self._phrase is None
+            or summary.has_truncated
             or self._phrase.may_be_in(data)
             or any(self._hashed.may_be_in(salt, data.__contains__) for salt in summary.salts)
         )
@@ -152,6 +162,11 @@ class ErasableSearch:
         if not isinstance(end.kept, bytes):
             return False
         text = decode_hashed_text(end.kept)
+        if text.whole and self._has_hashed(decode_hashed_text(text.whole), phrase):
+            return True
+        return self._has_hashed(text, phrase)
+
+    def _has_hashed(self, text: HashedText, phrase: Phrase) -> bool:
         return self._hashed.may_be_in(text.salt, text.hashes.__contains__) and phrase.is_in(
             self._hashed.reveal(text, with_generated=phrase.is_generated)
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
@@ -139,6 +140,7 @@ class TaskRoutes:
                 self._next({shard: step.before for shard, step in steps.items()}),
                 sum(step.left for step in steps.values()),
                 all(step.embedded for step in steps.values()),
+                dict(sum((Counter(step.truncated) for step in steps.values()), Counter[str]())),
             )
 
         if operation.source is erasure.Source.RESULTS and not operation.filter.text.strip():

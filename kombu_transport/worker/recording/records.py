@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import time
+from contextlib import suppress
 from typing import Any, Final
 
 from billiard.einfo import ExceptionWithTraceback
@@ -20,6 +21,7 @@ from kombu.utils.encoding import safe_str
 from broker.task_model.followers import followers_in
 from broker.task_model.headers import build_run_record
 from broker.wire.expected_errors import encode_report
+from broker.wire.hidden_arguments import is_truncated
 from broker.wire.redaction import redact
 from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import (
@@ -36,6 +38,7 @@ from broker.wire.task_ends import (
     truncate_text,
 )
 from kombu_transport.publishing.secret_values import mask_values
+from kombu_transport.worker.recording.argument_hashes import hash_arguments
 from kombu_transport.worker.recording.expected_errors import declares
 from kombu_transport.worker.recording.run_privacy import (
     carries_unkept_call,
@@ -121,6 +124,9 @@ def record_run(
         end = _build_record(request, delivery.message.sent_ms, state, ran_s)
         if isinstance(error, BaseException) or error:  # an exception object can be falsy
             end = _with_error(end, request, error, traceback, error_name)
+        if state not in RETRIABLE and is_truncated(end.arguments):
+            with suppress(Exception):  # from the arguments' own code; erasures report the run
+                end.kept = hash_arguments(request)
         delivery.end = encode_report(end)
     # An application object may raise here, but Celery must still settle the message.
     except Exception:

@@ -143,3 +143,10 @@ def test_search_finds_every_word_and_skeleton_has_none(parts, form):
 def test_hashes_differ_by_salt():
     one, other = (decode_hashed_text(TextHasher(s).encode("ann")) for s in (b"n1", b"n2"))
     assert one.hashes != other.hashes
+
+
+def test_long_text_is_hashed_like_a_short_one(monkeypatch):
+    text = "Dear René,\nto%3Dann%40example.org \\u00e9\\n 你好 o\u2019ann " + "plain text " * 30
+    in_pieces = TextHasher(b"").encode(text * 40)
+    monkeypatch.setattr("broker.wire.hashed_text._WHOLE_CHARS_MAX", 1 << 20)
+    assert TextHasher(b"").encode(text * 40) == in_pieces

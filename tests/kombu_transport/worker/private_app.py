@@ -22,6 +22,11 @@ def login(self: Any, how: str, password: str, options: dict[str, str] | None = N
     return "fail"
 
 
+@app.task(name="store")  # type: ignore[untyped-decorator]
+def store(*records: Any, **more: Any) -> None:
+    pass
+
+
 @app.task(name="private", keep_arguments=False)  # type: ignore[untyped-decorator]
 def private(how: str, record: str) -> None:
     if how == "fail":

@@ -8,8 +8,9 @@ import pytest
 from broker import protocol as p
 from broker.services.history import blocks
 from broker.task_model.headers import KEEP_ARGUMENTS, build_run_record
-from broker.wire.erasure import Source
+from broker.wire.erasure import FoundErasable, Source
 from broker.wire.features import Release
+from broker.wire.hashed_text import HashedText, TextHasher
 from broker.wire.task_ends import RETRIABLE, EndState
 from broker.wire.tasks import FoundTasks, TaskFilter
 from tests.broker.backup.support import restore_cluster, take_backup
@@ -77,9 +78,40 @@ def test_search_reads_only_blocks_with_hidden_word(monkeypatch):
     assert ids(worker, text="user17") == ["17"] and len(decoded) == 1
 
 
-def test_clients_neither_receive_nor_send_hashes():
+@pytest.mark.parametrize("is_sealed", [False, True])
+def test_erasure_searches_hashes_of_truncated_arguments_and_counts_partial_runs(is_sealed):
+    cluster, encode = TaskCluster(), TextHasher(b"worker").encode
+    worker = cluster.worker()
+    worker.run(
+        [
+            end(id="deep", arguments="({'a': {...}},)", kept=encode(TOKEN)),
+            end(id="numbers", arguments="(1, ...)", kept=encode(TOKEN)),
+            end(id="large", arguments="(1, ...)", kept=encode(TOKEN, is_partial=True)),
+            end(id="older worker", arguments="('long…"),
+            end(id="older worker, numbers", arguments="(1, ...)"),
+            end(id="hidden by sender", arguments="(...) {...}"),
+        ]
+    )
+    if is_sealed:
+        seal(cluster, worker)
+    assert erasable(worker, TOKEN) == {"deep", "numbers", "large"}
+    for text, count in ((TOKEN, 2), ("absent", 3)):
+        wanted = TaskFilter(text=text)
+        reply = worker.call(lambda seq, wanted=wanted: p.FindErasable(seq, Source.RUNS, wanted))
+        assert msgspec.convert(reply, FoundErasable).truncated == {"shop.pay": count}
+    assert_replicas_agree(cluster)
+
+
+def test_hashes_are_not_logged_until_every_node_can_read_them():
+    worker = TaskCluster(older={"n3": Release.V0_5}).worker()
+    worker.run([end(id="a", arguments="(1, ...)", kept=TextHasher(b"").encode(TOKEN))])
+    assert ids(worker) == ["a"] and not erasable(worker, TOKEN)
+
+
+def test_clients_neither_receive_hashes_nor_store_invalid_ones():
     worker = TaskCluster().worker()
-    worker.run([end(id="a", arguments=MAIL), end(id="forged", kept=b"not hashes")])
+    forged = b"not hashes", msgspec.msgpack.encode(HashedText(bytes(8), "W W", bytes(6)))
+    worker.run([end(id="a", arguments=MAIL), *(end(id="forged", kept=each) for each in forged)])
     reply = worker.call(lambda seq: p.SearchHistory(seq, TaskFilter(), messages=True))
     (row,) = msgspec.convert(reply, FoundTasks).rows
     assert (row.end.task_id, row.end.kept) == ("a", None)

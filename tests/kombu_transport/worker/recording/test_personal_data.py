@@ -103,6 +103,70 @@ def test_successful_run_hides_unnamed_secret_and_is_erased_by_it(
     assert not list(client.tasks.runs(TaskFilter(task_id=result.id)))
 
 
+@pytest.mark.parametrize("shape", ["deep", "late", "text", "keyword", "numbers"])
+def test_successful_run_is_erased_by_address_that_its_repr_omits(
+    app: Celery, client: Client, queue: str, shape: str
+) -> None:
+    def send(address: str) -> str:
+        rows = [{"n": (n,), n: f"user{n}@example.org"} for n in range(300)]
+        args, kwargs = {
+            "deep": (({"order": {"customer": {"contact": {"email": address}}}},), {}),
+            "late": ((rows, address), {}),
+            "text": ((f"{'Grüße, René! ' * 1500}Write to {address}.",), {}),
+            "keyword": (("x" * 700,), {"token": SECRET, "text": "y " * 300, "to": address}),
+            "numbers": ((list(range(2000)), address), {}),
+        }[shape]
+        return runs_of(client, app.send_task("store", args, kwargs, queue=queue).id)[0].task_id
+
+    address = f"{shape}-{queue}@example.com"
+    id, other = send(address), send(f"jo{address}")
+    erased = erase_runs(client, TaskFilter(text=address))
+    assert (erased.runs, erased.results, erased.remaining.truncated_runs) == (1, 1, {})
+    assert not list(client.tasks.runs(TaskFilter(task_id=id))) and runs_of(client, other)
+
+
+def test_masked_and_hidden_arguments_are_not_hashed_beyond_repr(
+    app: Celery, client: Client, queue: str
+) -> None:
+    deep = {"a": {"b": {"c": {"apiKey": SECRET, "link": f"/{SECRET}", "to": "kim@example.com"}}}}
+    masked = app.send_task("login", ("pass", "abc", deep), queue=queue).id
+    hidden = app.send_task("store", ("4111-1111",), argsrepr="('41...',)", queue=queue).id
+    assert runs_of(client, masked) and runs_of(client, hidden)
+    for text in (SECRET, "abc", "4111-1111"):
+        found = erase_runs(client, TaskFilter(text=text, queue=queue), dry_run=True)
+        assert (found.runs, found.remaining.truncated_runs) == (0, {"store": 1}), text
+    assert erase_runs(client, TaskFilter(text="kim@example.com")).runs == 1
+    erase_runs(client, TaskFilter(task_id=hidden))
+
+
+def test_erasure_reports_run_with_arguments_beyond_limit(
+    app: Celery, client: Client, single: Cluster, queue: str
+) -> None:
+    text = f"{'word ' * 8000}lee@example.com"
+    ids = [app.send_task("store", (text, to), queue=queue).id for to in ("", "lee@example.com")]
+    assert all(runs_of(client, id) for id in ids)
+    output = raftmq(single, "task", "erase", "lee@example.com", "--yes", code=1, text=True)
+    assert "erased 1 run" in output and "not fully searched: 1 run of 'store'" in output
+    assert erase_runs(client, TaskFilter(task_id=ids[0])).runs == 1
+    assert not erase_runs(client, TaskFilter(text="lee@example.com")).remaining.truncated_runs
+
+
+def test_extended_result_does_not_show_hidden_arguments(
+    app: Celery, client: Client, single: Cluster, tmp_path: Path
+) -> None:
+    with worker_of(single, tmp_path, "extended", "solo", result_extended=True):
+        result = app.send_task("store", (f"/reset/{SECRET}",), {"to": SECRET}, queue="extended")
+        runs_of(client, result.id)
+        result.get(timeout=30)
+    assert SECRET in str(result.args)
+    for view in ("", "/story", "/stages"):
+        assert SECRET not in str(read(single.nodes[0], f"/tasks/{result.id}{view}"))
+    for options in ((), ("--json",)):
+        output = raftmq(single, "task", "show", result.id, *options, text=True)
+        assert "'***'" in output and SECRET not in output
+    erase_runs(client, TaskFilter(task_id=result.id))
+
+
 def test_successful_run_shows_shadow_name_and_explicitly_kept_arguments(
     app: Celery, client: Client, queue: str
 ) -> None:
