@@ -21,9 +21,13 @@ _CHECKED_BY_VALUE: Final = ("login_method", "priority_steps", "queue_order_strat
 _REDIS_PRIORITY_STEPS: Final = ([0, 3, 6, 9], (0, 3, 6, 9))
 
 
+def _is_database_number(vhost: str) -> bool:
+    return vhost.isdecimal() and len(vhost) <= 2
+
+
 def check_vhost(vhost: str) -> Iterator[Finding]:
     subject = f"the URL selects virtual host {vhost!r}"
-    if vhost.isdecimal() and len(vhost) <= 2:
+    if _is_database_number(vhost):
         yield report(Rule.DATABASE_NUMBER, subject)
     elif "," in vhost:
         yield report(Rule.NODES_IN_PATH, subject)
@@ -69,11 +73,14 @@ def check_broker_options(options: Mapping[str, Any], address: Address) -> Iterat
 
 def _check_isolation(subject: str, name: str, value: object, address: Address) -> Finding:
     """Check an option by which another broker separates applications."""
-    if not value or value == {"virtual_host": address.vhost, "userid": address.user}.get(name):
+    in_url = {"virtual_host": address.vhost, "userid": address.user}.get(name)
+    if not value or str(value) == in_url:
         return report(Rule.UNNEEDED, subject)
-    if address.vhost != "/":
+    # Applications that shared a Redis database keep its number when only the scheme changes.
+    if address.vhost != "/" and not _is_database_number(address.vhost):
         return report(Rule.REPLACED_PREFIX, subject)
     vhost = value.strip("{}:._-/ ") if isinstance(value, str) else ""
+    vhost = "" if _is_database_number(vhost) else vhost
     return report(Rule.KEY_PREFIX, subject, VHOST=quote(vhost, safe="") or "VHOST")
 
 

@@ -50,7 +50,7 @@ class Rule(Enum):
         options="global_keyprefix queue_name_prefix predefined_queues virtual_host userid "
         "default_database messages_collection queue_tablename message_tablename data_folder_in "
         "data_folder_out",
-        case="if the broker URL has the default virtual host",
+        case="if the broker URL has the default virtual host or a database number",
         is_fatal=True,
     )
     REPLACED_PREFIX = Difference(

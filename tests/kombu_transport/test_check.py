@@ -140,6 +140,8 @@ def test_recommended_settings_have_no_findings(url):
         (AMQP, {BROKER: {"virtual_host": "/", "userid": "guest"}}, None),
         (SECURED, {BROKER: {"userid": "app"}}, None),
         (f"{RAFTMQ[:-1]}shop", {BROKER: {"global_keyprefix": "shop:"}}, None),
+        (RAFTMQ, {"broker_vhost": "0", BROKER: {"global_keyprefix": "shop:"}}, Rule.KEY_PREFIX),
+        (RAFTMQ, {"broker_vhost": "3", BROKER: {"virtual_host": 3}}, None),
         (RAFTMQ, {"broker_vhost": "shop", BROKER: {"global_keyprefix": "shop:"}}, None),
         (AMQP, {BROKER: {"password": "secret"}}, Rule.LOGIN),
         (RAFTMQ, {"redis_username": "app", "redis_password": "secret"}, None),

@@ -93,6 +93,15 @@ def test_other_brokers_isolation_needs_a_virtual_host(single, option):
         assert len(client.browse(option).messages) == 1
 
 
+def test_database_number_does_not_replace_a_key_prefix(single):
+    url = f"{single.url.rstrip('/')}/0"
+    with (
+        new_app(url, **{BROKER: {"global_keyprefix": "staging:"}}) as app,
+        pytest.raises(ConfigError, match="raftmq://HOST/staging"),
+    ):
+        app.send_task("ship")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["worker", "beat", "beat -S raftmq"])
 def test_process_with_a_key_prefix_does_not_start(single, tmp_path, command):
