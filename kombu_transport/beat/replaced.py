@@ -64,16 +64,22 @@ def require_imported_rows(scheduler: Any) -> None:
         return
     from django.apps import apps
     from django.db import Error
+    from django.db.models import Q
 
+    in_code = {*scheduler.schedule, "celery.backend_cleanup"}
+    finished = Q(total_run_count__gt=0) & (Q(one_off=True) | Q(clocked__isnull=False))
     try:
-        rows = apps.get_model("django_celery_beat", "PeriodicTask").objects.filter(enabled=True)
-        names = set(rows.values_list("name", flat=True))
+        rows = apps.get_model("django_celery_beat", "PeriodicTask").objects
+        names = rows.values_list("name", flat=True)
+        if not (active := set(names.filter(enabled=True).exclude(finished)) - in_code):
+            return
+        importable = set(names) - in_code
     except (LookupError, Error):  # an unused or unavailable database must not stop the schedule
-        return
-    names -= {*scheduler.schedule, "celery.backend_cleanup"}
-    if not names:
         return
     client = get_app_link(scheduler.app, "schedules").client()
     store = ScheduleStore(client, scheduler.options.name)
-    if all(store.get(name) is None for name in names):
-        raise ScheduleConflict(f"this scheduler {DATABASE_IGNORED} One of them is {min(names)!r}.")
+    if importable.isdisjoint(name for name, _ in store.entries()):
+        raise ScheduleConflict(
+            f"this scheduler {DATABASE_IGNORED} If they must not run, disable them or only remove "
+            f"the app. One of them is {min(active)!r}."
+        )

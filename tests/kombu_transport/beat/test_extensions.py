@@ -227,9 +227,18 @@ if sys.argv[2:]:
         for model in apps.get_models():
             editor.create_model(model)
     Row = apps.get_model("django_celery_beat", "PeriodicTask")
+    Row.objects.create(name="one-off", one_off=True, total_run_count=1)
+    Row.objects.create(name="clocked", clocked=1, total_run_count=1)
+    start()  # the import skips these
     Row.objects.bulk_create([Row(name="report"), Row(name="deleted since the import")])
     start()
     schedules(app).set("report", 3600, "report")
+    start()
+    Row.objects.filter(name="report").update(enabled=False)
+    start()  # its entry still shows that there was an import
+    schedules(app).delete("report")
+    start()
+    Row.objects.update(enabled=False)
     start()
 """
 DJANGO_MODELS = """
@@ -238,6 +247,9 @@ from django.db import models
 class PeriodicTask(models.Model):
     name = models.TextField()
     enabled = models.BooleanField(default=True)
+    one_off = models.BooleanField(default=False)
+    clocked = models.IntegerField(null=True)
+    total_run_count = models.IntegerField(default=0)
 """
 
 
@@ -261,7 +273,8 @@ def test_scheduler_requires_rows_of_django_celery_beat_to_be_imported(
         timeout=120,
     )
     assert done.returncode == 0, done.stderr
-    assert done.stdout.split() == (["started", "rejected", "started"] if apps else ["started"])
+    outcomes = "started started rejected started started rejected started" if apps else "started"
+    assert done.stdout.split() == outcomes.split()
     with Client(url) as client:
         listing = ListSchedule().text(ListSchedule().act(client))
     warning = "does not send the periodic tasks that django-celery-beat stores"
