@@ -53,7 +53,7 @@ from kombu_transport.publishing.secret_values import mask_values
 from kombu_transport.runtime.async_runs import Process
 from kombu_transport.runtime.locks import get_app_link
 from kombu_transport.runtime.task_threads import acts_for_task
-from kombu_transport.runtime.tenants import scope_of_call
+from kombu_transport.runtime.tenants import delivered_scope, scope_of_call
 from kombu_transport.runtime.thread_parents import HAS_ENDED, HOLDS, current_holds
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.runtime.which_broker import is_raftmq_app
@@ -235,7 +235,7 @@ class SingletonTask(Task):
     def _call_with_lock(
         self, call: Callable[[], Any], *, args: Any, kwargs: Any, is_delivered: bool
     ) -> Any:
-        hold = self._new_hold(args, kwargs)
+        hold = self._new_hold(args, kwargs, is_delivered)
         outer = next((each.lock for each in _open_holds() if each.place == hold.place), None)
         token = HOLDS.set((*current_holds(), hold))
         try:
@@ -290,14 +290,15 @@ class SingletonTask(Task):
     def _own_hold(self) -> _Hold | None:
         return next((each for each in _open_holds() if each.task is self), None)
 
-    def _new_hold(self, args: Any, kwargs: Any) -> _Hold:
+    def _new_hold(self, args: Any, kwargs: Any, is_delivered: bool) -> _Hold:
         args, kwargs = arguments_as_sent(self, args, kwargs)
         name = key_of(self.singleton_key, declared_run(self), args, kwargs)
         is_secret = _reveals_arguments(self, name, args, kwargs)
         if not self.singleton_across_tenants:
             # A call that the task makes has its request too, but may be for another tenant.
             is_nested = any(each.request is self.request for each in _open_holds())
-            scope = scope_of_call(self.app, {} if is_nested else self.request.headers or {})
+            headers = {} if is_nested else self.request.headers or {}
+            scope = (delivered_scope if is_delivered else scope_of_call)(self.app, headers)
             name = scoped_name(name, scope, LOCK_NAME_BYTES_MAX)
         domain = truncate_name(self.singleton_name or self.name)
         return _Hold(self, self.request, (domain, name), is_secret)

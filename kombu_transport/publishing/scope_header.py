@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any, Final
 
-from broker.client.scopes import callers_schema, selected_schema
+from broker.client.scopes import hidden_tenant, selected_schema
 from broker.task_model.tenants import SCHEMA, SCOPE
 from broker.wire.unique import UNIQUE, UNIQUE_PREFIX
 from kombu_transport.envelope import DEDUPLICATION_ID
 from kombu_transport.publishing.sending import SENDING
 from kombu_transport.runtime.tenants import (
+    chosen_schema,
     request_with,
     scope_function,
     scope_of_call,
+    tasks_keep_schemas,
 )
 
 _OF_ONE_CALL: Final = (UNIQUE_PREFIX, "x-deduplication-", "x-singleton-", "fencing_token")
@@ -26,19 +29,28 @@ def with_scope(headers: dict[str, Any]) -> dict[str, Any]:
     if SCHEMA not in headers and scope_function(sending.app) is None:
         return headers
     request = request_with(SCOPE)
+    if request is None and _is_resent(headers) and tasks_keep_schemas(sending.app):
+        return headers  # a schema that the run has selected must not change its lock or key
     is_finalized = request is not None and request.called_directly  # see `task_context`
     if is_finalized and not _names_other_schema(headers, request.headers):
         return {**headers, **_tenant_headers(request.headers)}
     scope = scope_of_call(sending.app, headers)
     may_merge = UNIQUE in headers or DEDUPLICATION_ID in headers
     if scope is None and may_merge and scope_function(sending.app) is selected_schema:
-        scope = callers_schema()  # an async task may have selected a schema for its queries
+        scope = chosen_schema(hidden_tenant())  # an async task may select one for its queries
     return headers if scope is None else {**headers, SCOPE: scope}
+
+
+def _is_resent(headers: dict[str, Any]) -> bool:
+    """Return whether a message repeats the running task's call, as a retry does."""
+    task = sys.modules["celery._state"].get_current_worker_task()
+    call = headers.get("task"), headers.get("id")
+    return task is not None and call == (task.name, task.request.id)
 
 
 def _names_other_schema(headers: dict[str, Any], finalized: dict[str, Any]) -> bool:
     """Return whether an errback has left the finalized task's schema to send this message."""
-    schema = headers.get(SCHEMA) or selected_schema()
+    schema = headers.get(SCHEMA) or chosen_schema()
     return schema not in (None, finalized.get(SCHEMA, finalized[SCOPE]))
 
 

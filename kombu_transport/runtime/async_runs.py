@@ -35,7 +35,7 @@ from broker.client.scopes import selected_tenant
 from broker.system.native_threads import after_fork, start_thread, thread_ids
 from kombu_transport.runtime.async_django import adopt_locals, forgetting_loop, send_queries_to
 from kombu_transport.runtime.progress import OWN_THREAD
-from kombu_transport.runtime.tenants import in_schema
+from kombu_transport.runtime.tenants import in_schema, is_left_over
 from kombu_transport.runtime.thread_parents import forget_parent
 from kombu_transport.runtime.thread_state import CallerState, renewed_connections
 
@@ -299,7 +299,8 @@ class AsyncRun(Executor):
         try:
             adopt_locals()
             send_queries_to(self)
-            with self.in_tenant():
+            # A left-over tenant here would hide the one that the task selects for its queries.
+            with nullcontext() if is_left_over(self._tenant) else self.in_tenant():
                 self._value, self._error = await self.coroutine, None
         except BaseException as error:  # noqa: BLE001  the task's thread raises it
             self._error = error

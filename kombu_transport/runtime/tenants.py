@@ -5,6 +5,7 @@ This is also the only module that selects django-tenants' schemas.
 
 from __future__ import annotations
 
+import copy
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -27,6 +28,7 @@ from broker.wire.keys import key_error
 from broker.wire.plain_values import plain
 
 _FUNCTION: Final = "_raftmq_scope_function"
+_LEFT_OVER: Final = "_raftmq_left_over"  #: holds the tenant's `id`, so that no copy has the mark
 
 
 def scope_function(app: Any) -> Callable[[], object] | None:
@@ -56,12 +58,13 @@ def function_in_setting(app: Any, name: str) -> Any:
 def current_scope(app: Any) -> Any:
     """Return the result of the scope function, or else the running task's scope, or None."""
     function = scope_function(app)
+    scope: object
     if function is None:
         scope = None
+    elif function is selected_schema:
+        scope = chosen_schema(tenant_of_view())
     elif (tenant := tenant_of_view()) is None:
         scope = plain(function())
-    elif function is selected_schema:
-        scope = tenant.schema_name
     else:
         with in_schema(tenant):
             scope = plain(function())
@@ -72,6 +75,42 @@ def current_scope(app: Any) -> Any:
     if fault := key_error(str(scope) if isinstance(scope, UUID) else scope):
         raise ConfigError(f"the result of the {SCOPE} function {fault}")
     return str(scope)
+
+
+def chosen_schema(hidden: Any = None) -> str | None:
+    """Return the schema of a hidden or else the selected tenant, unless it is left over."""
+    tenant = selected_tenant() if hidden is None else hidden
+    if tenant is None or is_left_over(tenant):
+        return None
+    return scope_of_schema(str(tenant.schema_name))
+
+
+def is_left_over(tenant: Any) -> bool:
+    """Return whether a tenant is selected only because an earlier task did not reset it."""
+    return bool(getattr(tenant, "__dict__", {}).get(_LEFT_OVER) == id(tenant))
+
+
+def tasks_keep_schemas(app: Any) -> bool:
+    """Return whether the scope is the selected schema, which nothing resets between tasks."""
+    return scope_function(app) is selected_schema and not uses_schemas()
+
+
+@contextmanager
+def marking_left_over() -> Iterator[None]:
+    """Keep a schema that the block leaves selected from becoming the scope of later calls.
+
+    It stays selected, as on other brokers. The mark is on a copy, because the application may
+    select the same tenant object again, and `schema_context` restores the object that it found.
+    """
+    before = selected_tenant()
+    try:
+        yield
+    finally:
+        if chosen_schema() not in (None, None if before is None else chosen_schema(before)):
+            alias = sys.modules["django_tenants.utils"].get_tenant_database_alias()
+            connection = sys.modules["django.db"].connections[alias]
+            connection.tenant = tenant = copy.copy(connection.tenant)
+            vars(tenant)[_LEFT_OVER] = id(tenant)
 
 
 def tenant_of_view() -> Any:
@@ -91,6 +130,13 @@ def scope_of_call(app: Any, headers: Mapping[str, Any]) -> Any:
         return scope_of_schema(headers[SCHEMA])
     with in_schema_of(headers):
         return current_scope(app)
+
+
+def delivered_scope(app: Any, headers: Mapping[str, Any]) -> Any:
+    """Return the scope in which a message was sent, whichever schema the worker has selected."""
+    if SCOPE not in headers and SCHEMA not in headers and scope_function(app) is selected_schema:
+        return None
+    return scope_of_call(app, headers)
 
 
 def request_with(header: str) -> Any:

@@ -21,6 +21,7 @@ from celery.app import trace
 from celery.app.task import Context
 from celery.exceptions import Ignore
 
+from broker.client.scopes import has_django_tenants
 from broker.task_model.tenants import SCOPE
 from kombu_transport.runtime.scope_context import (
     SCOPE_CONTEXT,
@@ -29,6 +30,7 @@ from kombu_transport.runtime.scope_context import (
     manager_for,
     scope_context,
 )
+from kombu_transport.runtime.tenants import marking_left_over, tasks_keep_schemas
 from kombu_transport.runtime.thread_state import as_current_task, renewed_connections
 from kombu_transport.worker.outcome.late_runs import AROUND_FUNCTION, claim_error
 
@@ -39,11 +41,26 @@ _MARK: Final = "enters_scope"
 
 def scope_tracers(app: Any) -> None:
     """Wrap the tracers that Celery has built for this process. Raises `ConfigError`."""
-    if (select := scope_context(app)) is None:
-        return
+    select, keeps_schemas = scope_context(app), has_django_tenants() and tasks_keep_schemas(app)
     for task in app.tasks.values():
-        if task.__trace__ is not None and not hasattr(task.__trace__, _MARK):
+        if task.__trace__ is None or hasattr(task.__trace__, _MARK):
+            continue
+        if select is not None:
             task.__trace__ = _scoped(task, task.__trace__, select)
+        if keeps_schemas:
+            task.__trace__ = _marking_schemas(task.__trace__)
+
+
+def _marking_schemas(tracer: Callable[..., Any]) -> Callable[..., Any]:
+    """Keep the schema that a run leaves selected from scoping its successors and later tasks."""
+
+    @wraps(tracer)
+    def trace_and_mark(*args: Any, **options: Any) -> Any:
+        with marking_left_over(), AROUND_FUNCTION.set(marking_left_over):
+            return tracer(*args, **options)
+
+    setattr(trace_and_mark, _MARK, True)
+    return trace_and_mark
 
 
 def _scoped(task: Any, tracer: Callable[..., Any], select: ScopeContext) -> Callable[..., Any]:
@@ -116,6 +133,8 @@ def _fail(task: Any, context: Any, error: Exception) -> Any:
 def enter_scope_of(request: Any, stack: ExitStack) -> None:
     """Select the tenant of a task that is being finalized, which must continue even without it."""
     try:
+        if has_django_tenants() and tasks_keep_schemas(request.app):
+            stack.enter_context(marking_left_over())
         if (select := scope_context(request.app)) is not None:
             _add_scope(stack).enter_context(manager_for(select, _scope_of(request.request_dict)))
     except Exception:

@@ -11,6 +11,7 @@ from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.conf import settings
 from django.core.cache import cache
 from django.db import connection, transaction
+from django_tenants.utils import schema_context
 
 from raftmq import AsyncCache, Client
 from raftmq.aio import send, wait
@@ -23,7 +24,8 @@ from tests.kombu_transport.tenants.views import HANDLERS, serve
 
 @pytest.fixture(scope="module", autouse=True)
 def worker(tmp_path_factory):
-    with running_project(tasks, tmp_path_factory.mktemp("worker")):
+    """One pool process, so that each task has the connection of the one before it."""
+    with running_project(tasks, tmp_path_factory.mktemp("worker"), concurrency=1):
         yield
     assert "tenant_schemas_celery" not in sys.modules
 
@@ -141,3 +143,54 @@ def test_blocking_calls_in_async_view_have_its_tenant(handler):
         assert cached == [tenant, tenant]
         results = values(map(tasks.app.AsyncResult, ids))
         assert results == [tenant, f"{tenant} new", f"() scope={tenant}"]
+
+
+# --- schemas that earlier tasks have left selected; these tests come last for that reason ---
+
+
+@pytest.fixture
+def after_north():
+    """Return a function that runs a call, sent from a schema, after a task has selected north."""
+
+    def run(call, schema="public"):
+        tasks.select.delay("north").get(SOON_S)
+        return schema_context(schema)(call.delay)().get(SOON_S)
+
+    return run
+
+
+def scopes_of(ids):
+    return set(values(map(tasks.app.AsyncResult, ids)))
+
+
+def test_singleton_lock_ignores_the_schema_of_an_earlier_task(after_north):
+    for task in (tasks.lock_name, tasks.call_singleton, tasks.retry_in_schema):
+        assert after_north(task) == "()"
+        assert after_north(task, "south") == "() scope=south"
+
+
+@pytest.mark.parametrize("task", [tasks.send_tasks, tasks.send_async], ids=["sync", "async"])
+def test_sent_tasks_ignore_the_schema_of_an_earlier_task(after_north, task):
+    assert scopes_of(after_north(task)) == {None}
+    assert scopes_of(after_north(task, "south")) == {"south"}
+    for schema in TENANTS:
+        assert scopes_of(after_north(task.s(schema))) == {schema}
+
+
+def test_successor_has_the_scope_of_its_workflow(after_north):
+    for first in (tasks.scope_of.si(), tasks.select.si("south")):
+        assert after_north(first | tasks.scope_of.si()) is None
+    assert after_north(tasks.select.si("north") | tasks.scope_of.si(), "south") == "south"
+
+
+@pytest.mark.parametrize("options", [{}, {"time_limit": 0.1}], ids=["raised", "killed"])
+def test_errback_ignores_the_schema_of_an_earlier_task_or_errback(after_north, options):
+    for schema, scope in [("south", "south"), ("public", None), ("south", "south")]:
+        after_north(tasks.scope_of)
+        call = tasks.fail.s(SOON_S if options else 0).set(**options).on_error(tasks.report.s())
+        failed = schema_context(schema)(call.delay)()
+        assert scopes_of(tasks.app.AsyncResult(f"{failed.id}-sent").get(SOON_S)) == {scope}
+
+
+def test_memoized_value_belongs_to_the_schema_that_an_earlier_task_left(after_north):
+    assert after_north(tasks.read_memoized.s("south", 1)) == ["south", "north"]

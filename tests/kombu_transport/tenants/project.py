@@ -27,7 +27,7 @@ def values(results):
 
 
 @contextmanager
-def running_project(tasks, folder):
+def running_project(tasks, folder, concurrency=3):
     call_command("migrate_schemas", "--shared", "--run-syncdb", verbosity=0)
     for tenant in TENANTS:
         customer = apps.get_model("customers.Customer").objects.create(schema_name=tenant)
@@ -40,7 +40,7 @@ def running_project(tasks, folder):
     with Worker(
         settings.URL,
         folder,
-        concurrency=3,
+        concurrency=concurrency,
         application=tasks.__name__,
         environment={name: os.environ[name] for name in names},
     ) as worker:
