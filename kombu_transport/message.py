@@ -23,7 +23,8 @@ from broker.client import Client, Delivery
 from broker.client.queues.consuming import ConsumerManager
 from broker.errors import RaftMQError
 from broker.protocol import UNENCODABLE, Content, DeleteResult, ProtocolError, encode_content
-from broker.wire.queues import Ending
+from broker.task_model.links import link_summary
+from broker.wire.queues import PREVIEW_MAX, Ending
 from broker.wire.unique import UNIQUE
 from kombu_transport.envelope import envelope_options, envelope_priority
 from kombu_transport.errors import BrokerUnavailable, Unsendable
@@ -33,6 +34,7 @@ from kombu_transport.publishing.header_values import ESCAPED, encodable_headers,
 from kombu_transport.publishing.hidden_arguments import CHORD_UNLOCK, without_chord_arguments
 from kombu_transport.publishing.revocation import mark_revoked_in_worker
 from kombu_transport.publishing.scope_header import with_scope
+from kombu_transport.publishing.sending import SENDING
 from kombu_transport.runtime.run_states import Event, RunState
 
 logger = logging.getLogger(__name__)
@@ -275,7 +277,10 @@ def encode_message(
     headers, types = describe_types(headers)
     if types:
         properties = {**properties, TYPES: types}
-    if types or headers is not message.headers:
+    is_json = properties.get("content_type") == "application/json"
+    if not is_json or "compression" in headers or len(message.body) > PREVIEW_MAX:
+        properties = _with_link_summary(properties, headers)
+    if properties is not message.properties or headers is not message.headers:
         message = Content(properties, headers, message.body)
     if not _TEXTS.issuperset(map(type, message.headers)):  # str subclasses are allowed too
         for name in message.headers:
@@ -291,6 +296,16 @@ def encode_message(
             raise Unsendable(f"{_unencodable(message)} cannot be serialized: {error}") from error
     options = envelope_options(properties, message.headers, eta_lead_ms)
     return envelope_priority(properties), options, payload
+
+
+def _with_link_summary(properties: dict[str, Any], headers: dict[str, Any]) -> dict[str, Any]:
+    """Name the links of a task whose body a retry or a redrive cannot read."""
+    sending = SENDING.get()
+    if sending is None or sending.links is None:
+        return properties
+    task_id, links = sending.links
+    is_own = str(headers.get("id")) == str(task_id)  # a signal handler can publish too
+    return properties | link_summary(headers, links) if is_own else properties
 
 
 def _make_encodable(message: Content) -> Content:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from kombu_transport.patching import Patch, install
 from kombu_transport.publishing.chord_sends import identifying_send, marking_inherited
-from kombu_transport.publishing.sending import sending_once
+from kombu_transport.publishing.sending import SENDING, sending_once
 from kombu_transport.runtime.scope_context import applying_in_scope
 from kombu_transport.runtime.which_broker import is_raftmq_app
 
@@ -58,6 +58,8 @@ def redacting_arguments(as_task_v2: Callable[..., Any], _: object) -> Callable[.
                 _name_mapped_task(headers, message.body[1])
             if message.body[2]["chain"] or message.body[2]["chord"]:
                 _name_chords(message.properties, message.body[2])
+            if (sending := SENDING.get()) is not None:
+                sending.links = task_id, message.body[2]
             if redact(self.app, task, headers, *message.body[:2]) and message.sent_event:
                 message.sent_event.update(args=headers["argsrepr"], kwargs=headers["kwargsrepr"])
         return message

@@ -26,11 +26,12 @@ _TASK_ID_AT: Final = 5  #: its position among the arguments of `send_task`
 class Sending:
     """A block whose broker requests belong to one `TaskCall`, which the first of them creates."""
 
-    __slots__ = ("_token", "app", "call", "options", "step")
+    __slots__ = ("_token", "app", "call", "links", "options", "step")
 
     def __init__(self, app: Any, options: Mapping[str, Any], call: Any = None) -> None:
         self.app, self.options, self.call = app, options, call
         self.step: tuple[str, int] | None = None  #: a task ID, and its message's step ID
+        self.links: tuple[str, dict[str, Any]] | None = None  #: a task ID, and its body's links
 
     def __enter__(self) -> Sending:
         self._token = SENDING.set(self)

@@ -18,7 +18,9 @@ from broker.client import Content
 from broker.core.metadata.topics import matches, words_of
 from broker.errors import Code, ConfigError, Refused
 from broker.protocol import task_key
+from broker.task_model.links import link_summary
 from broker.task_model.task_json import encode_task_json
+from broker.wire.queues import PREVIEW_MAX
 from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES
 from broker.wire.unique import unique_headers
 
@@ -113,6 +115,8 @@ def build_task_message(body: NewTask, origin: str) -> tuple[str, Content, dict[s
         properties["expiration"] = str(max(0, int(body.expires * 1000)))
     links = {"callbacks": None, "errbacks": None, "chain": None, "chord": None}
     payload = encode_task_json([body.args, body.kwargs, links])
+    if len(payload) > PREVIEW_MAX:
+        properties |= link_summary(headers, links)
     return task_id, Content(properties, headers, payload), options
 
 

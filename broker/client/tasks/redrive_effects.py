@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from broker.client.queues.selection import Action, ActionResult, messages_by_id
 from broker.client.tasks.retry_effects import EffectReader
 from broker.client.tasks.status_context import StatusContext
+from broker.client.tasks.unfinalized import UnfinalizedLetters
 from broker.task_model.dead_letters import is_dead_letter
 from broker.task_model.links import Links, read_links
 from broker.wire.queues import PREVIEW_MAX, UNROUTABLE_TASKS, MessageView
@@ -34,6 +35,7 @@ class ObservedAction:
         self._sends = verb in ("redrive", "requeue", "move")
         self._use_of = StatusContext(client).use_of
         self._reader = EffectReader(client)
+        self._unfinalized = UnfinalizedLetters(client)
         self._sent: Counter[Links] = Counter()
         self._skipped: Counter[Links] = Counter()
         self._warnings: dict[str, None] = {}
@@ -50,7 +52,8 @@ class ObservedAction:
 
     def _check_letters(self, messages: list[MessageView]) -> set[int]:
         """Count the links of the dead tasks among these messages, and return the IDs to skip."""
-        ids = [each.id for each in messages if each.task and is_dead_letter(each, self._use_of)]
+        tasks = (each for each in messages if each.task and each.task_id)
+        ids = [each.id for each in tasks if is_dead_letter(each, self._use_of)]
         letters = messages_by_id(self._client, messages[0].queue, ids, PREVIEW_MAX)
         links = {letter.id: self._links_of(letter) for letter in letters}
         self._reader.read_chords(links.values())
@@ -62,13 +65,15 @@ class ObservedAction:
         return skipped
 
     def _links_of(self, letter: MessageView) -> Links:
-        links = read_links(letter.headers, letter.body)
+        links = read_links(letter.headers, letter.body, letter.properties)
+        if links.errbacks and letter in self._unfinalized:
+            links = links._replace(errbacks=())
         # The chord has counted the chain's last step as failed, and only a retry marks that step
         # as its replacement. Such a message has no body.
         if links.body is None or letter.headers.get("group") == links.chord:
             return links
         self._warnings[CHAINED_PART] = None
-        return links._replace(body=_without_steps(links.body))
+        return links.without_chord_steps()
 
     def effects(self) -> RetryEffects | None:
         """Return the effects of the messages so far that were not skipped, or None."""
@@ -78,7 +83,3 @@ class ObservedAction:
     def skipped_effects(self) -> RetryEffects | None:
         """Return the effects that the skipped messages would have, or None if there are none."""
         return self._reader.effects(self._skipped.elements()) if self._skipped else None
-
-
-def _without_steps(links: Links) -> Links:
-    return links._replace(steps=(), body=links.body and _without_steps(links.body))

@@ -40,7 +40,7 @@ from broker.client.tasks.status_context import StatusContext
 from broker.errors import InvalidArgument, NotFound, Refused, ResourceLocked
 from broker.protocol import Content, task_key
 from broker.task_model.dead_letters import is_dead_letter
-from broker.task_model.links import UNKNOWN_LINKS, Links, read_links
+from broker.task_model.links import REPAIRS_PART, UNKNOWN_LINKS, Links, read_links
 from broker.task_model.task_json import UNREADABLE, decode_task_json
 from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import (
@@ -122,7 +122,7 @@ class FailedRun(NamedTuple):
         new_id, is_lost = retry_id(run), run.state == "lost"
         known = run.task_id, run.task, run.queue, run.ended_ms
         kept = run.arguments != NOT_KEPT, run.state in _FAILED_NAMES
-        links = UNKNOWN_LINKS if content is None else read_links(content.headers, content.body)
+        links = UNKNOWN_LINKS if content is None else _links_of_retry(content)
         is_body = is_failed_body(run.sent_ms, run.error)
         return cls(*known, new_id, is_lost, has_message, long_id, *kept, links, is_body)
 
@@ -130,6 +130,14 @@ class FailedRun(NamedTuple):
     def full_id(self) -> str:
         """The untruncated task id, as used by queues and the result store."""
         return self.long_id or self.task_id
+
+
+def _links_of_retry(content: Content) -> Links:
+    headers = content.headers
+    links = read_links(headers, content.body, content.properties)
+    # To repair the chord of a chain, a retry must mark the last step in the body.
+    can_repair = not links.is_opaque or headers.get("group") or REPAIRS_PART in headers
+    return links if can_repair else links.without_chord_steps()
 
 
 @dataclass(slots=True)

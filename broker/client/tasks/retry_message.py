@@ -91,7 +91,7 @@ def build_retry_message(old: Content, new_id: str, *, start_over: bool = False) 
     }
     if UNIQUE in headers:
         headers[RESENT] = True
-    links = read_links(old.headers, old.body)
+    links = read_links(old.headers, old.body, old.properties)
     # A plain group has nothing to repair.
     if old.headers.get("group") is not None and (links.chord or not links.is_known):
         headers[REPAIRS_PART] = [old.headers["group"], old.headers["id"]]

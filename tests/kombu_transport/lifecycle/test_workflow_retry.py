@@ -259,9 +259,22 @@ def test_retry_names_exactly_the_errbacks_that_ran(shop, errback):
             shop.drain()
 
 
-def test_retry_skips_task_whose_errback_ran_by_default(shop):
+def test_retry_names_the_errbacks_of_pickled_tasks(app, client, start_worker):
+    app.conf.update(task_serializer="pickle", accept_content=["pickle", "json"])
+    shop = Orders(app, client)
+    start_worker()
+    for shape, (_, build) in LINKED.items():
+        shop.called.clear()
+        shop.run(build(shop.price.si, shop.double.s, shop.total.s, shop.refund()))
+        effects = shop.preview(task_id=failures(client)[0].task_id).effects
+        assert (set(effects.errbacks), effects.unknown) == (shop.called, 0), shape
+
+
+def test_retry_skips_task_whose_errback_ran_by_default(shop, monkeypatch):
     refunded = shop.run((shop.price.s(2) | shop.double.s()).on_error(shop.refund())).parent.id
-    shop.run(shop.price.s(2).set(compression="zlib"))
+    with monkeypatch.context() as patch:  # as a client of 0.5.0 sends it
+        patch.setattr("kombu_transport.message.link_summary", lambda headers, links: {})
+        shop.run(shop.price.s(2).set(compression="zlib"))
     shop.run(shop.price.s(4))
     shop.broken = set()
     done = shop.retry("--since", "1h", "--yes")

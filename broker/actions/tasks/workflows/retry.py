@@ -87,6 +87,6 @@ def _select(
             repeated[run.new_id] = [
                 each.task for each in graph.sent_after(node) if each.task in run.links.steps
             ]
-            if not run.links.is_known and node.chord_body and not node.line.group_id:
+            if run.links.is_opaque and node.chord_body and not node.line.group_id:
                 warnings.append(f"step {run.task} {UNKNOWN_CHAIN}")
     return chosen, warnings, repeated
