@@ -9,6 +9,7 @@ import msgspec
 
 from broker.cli.connection import connected, json_option, options, print_result, url_option
 from broker.cli.output import Group, RepeatableCommand
+from broker.errors import AccessRefused, SessionExpired
 from broker.tables import Columns, format_item_table
 from broker.wire.access import SecurityView, describe_locked_out
 from broker.wire.status import printable
@@ -64,9 +65,22 @@ def on(force: bool, url: str) -> None:
                 f"{faults} would be disconnected, so nothing was changed: run `raftmq security "
                 "status` to list them, or add --force to disconnect them"
             )
-        client.set_security(True)
+        try:
+            client.set_security(True)
+        except (AccessRefused, SessionExpired):
+            # The change itself closes this session, possibly before the confirmation arrives.
+            if not own or seen.on or not _is_locked_out(url):
+                raise
     lost = f"; disconnected: {faults}" if faults else ""
     click.echo(f"security is on: clients must log in{lost}")
+
+
+def _is_locked_out(url: str) -> bool:
+    try:
+        with connected(url):
+            return False
+    except click.ClickException as error:
+        return isinstance(error.__cause__, AccessRefused)
 
 
 @security.command("off")
