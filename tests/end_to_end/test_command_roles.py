@@ -153,6 +153,17 @@ def test_monitor_sees_a_worker_that_only_app_can_change(cluster, tmp_path):
             assert command(action.role, line).exit_code == 0
 
 
+@pytest.mark.parametrize("option", ["", "--json", "--no-timeline"])
+def test_monitor_is_told_that_it_cannot_see_a_finished_task(cluster, option):
+    with client_of(cluster) as client:
+        client.results.put("celery-task-meta-done", b'{"status": "SUCCESS", "result": 3}')
+    assert run_as(cluster, Role.APP, f"task show done {option}").exit_code == 0
+    result = run_as(cluster, Role.MONITOR, f"task show done {option}")
+    assert result.exit_code == 1 and "requires the app role" in result.stderr
+    assert "unknown" not in result.output.lower()
+    assert "role" not in run_as(cluster, Role.APP, f"task show absent {option}").output
+
+
 def test_monitor_gets_the_same_summaries_as_app(cluster):
     with client_of(cluster, "shop") as client:
         client.declare_queue("q")

@@ -191,6 +191,10 @@ def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: b
                 if timeline:
                     raise
                 note = f"the timeline is not available: {error}"
+        if seen.state == "UNKNOWN" and not _may_read_result(client, id):
+            note = "this task is not queued or running; showing any other requires the app role"
+            if story is None:
+                raise click.ClickException(note)
     related = {"timeline": story, "workflow": workflow}
     value = {**msgspec.structs.asdict(seen), **related} if wants_timeline else seen
     print_result(value, as_json, lambda: _show_text(seen, story, workflow))
@@ -200,6 +204,14 @@ def show(id: str, timeline: bool | None, limit: int | None, url: str, as_json: b
         echo(note, err=True)
     if seen.state == "UNKNOWN":
         raise SystemExit(1)
+
+
+def _may_read_result(client: Client, id: str) -> bool:
+    try:
+        client.results.get(f"{RESULT_KEY}{id}")
+    except AccessRefused:
+        return False
+    return True
 
 
 def _show_text(seen: TaskView, story: Story | None, workflow: WorkflowStages | None) -> str:
