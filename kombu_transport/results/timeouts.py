@@ -51,5 +51,9 @@ def _why_waiting(client: Client, result: Any) -> str:
             return f"Task {each.task}[{each.task_id}] is {state}."
     # A passive declaration would keep the queue from expiring.
     statuses = own_queues(client, queue, timeout=left_s())
+    if any(each.paused_by_restore for each in statuses):
+        return "Delivery is paused after a restore, until you run `raftmq cluster resume`."
+    if any(each.is_paused for each in statuses):
+        return f"Queue {queue!r} is paused."
     is_idle = any(not (each.consumers or each.is_uncounted) for each in statuses)
     return f"No worker is consuming from queue {queue!r}." if is_idle else ""

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from celery import Celery
+from celery.exceptions import TimeoutError as CeleryTimeoutError
 
 from broker.client import Client
 from kombu_transport import schedules
@@ -90,6 +91,9 @@ def test_cluster_is_restored_from_backup_and_from_last_surviving_disk(tmp_path: 
             old.terminate(node)
 
     with restored(file, tmp_path / "one", 1) as one:
+        explained = pytest.raises(CeleryTimeoutError, match="raftmq cluster resume")
+        with Celery(broker=one.url, backend=one.url) as app, explained:
+            app.send_task("shop.add").get(timeout=1)
         resume(one)
         assert_same(one, before)
         live = sorted(number for number, _ in receive(one.url, "live", sure))
