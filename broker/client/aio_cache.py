@@ -16,6 +16,7 @@ from typing import Any, ParamSpec, TypeVar
 from broker.client.aio import ASYNC_WAITS, AsyncLocks
 from broker.client.cache.cache import Cache, CacheStats
 from broker.client.cache.calls import UNKNOWN, WAIT
+from broker.client.cache.copies import CachedData
 from broker.client.cache.memoized import BaseMemoized, CallKeys, Key
 from broker.client.cache.plans import Plan
 from broker.client.session.checks import check_key, checked_seconds, checked_wait, signature_of
@@ -55,6 +56,12 @@ class AsyncCache:
     async def look(self, key: str, *, timeout: float | None = None) -> tuple[Any, int] | None:
         """Return the value and version of `key`, or None if it is missing. See `Cache.look`."""
         return await self._cache.read_versioned(key, timeout)
+
+    async def find(
+        self, keys: Iterable[str], timeout: float | None = None
+    ) -> dict[str, CachedData]:
+        """Return the serialized cache entries for `keys`. See `Cache.find`."""
+        return await self._cache.read_entries(keys, timeout)
 
     # --- writing --------------------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from broker.client.aio_cache import AsyncCache
 from broker.errors import Code, Refused
 from broker.http.client_pool import UserClient
 from broker.wire.cache import CacheView
+from broker.wire.cached_types import split_types
 
 
 class NewValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -34,10 +35,13 @@ class ValueView(msgspec.Struct, frozen=True):
 
 async def read(client: UserClient, cache: str, key: str) -> ValueView:
     """Return the cached value of a key."""
-    found = await AsyncCache(client.cache(cache)).look(key)
+    found = (await AsyncCache(client.cache(cache)).find((key,))).get(key)
     if found is None:
         raise Refused(f"key '{key}' not found in cache '{cache}'", Code.NOT_FOUND)
-    return ValueView(*found)
+    value = found.data
+    if isinstance(value, bytes):  # JSON has no Python types, and a node lacks the classes
+        value = msgspec.msgpack.decode(split_types(value)[0])
+    return ValueView(value, found.version)
 
 
 async def write(client: UserClient, cache: str, key: str, body: NewValue) -> DoneView:

@@ -387,6 +387,7 @@ class ReadCache(OnCache, frozen=True, tag=74):
     cache: str
     keys: Keys
     newest: bool = False
+    types: bool = False  #: include the trailers that describe Python types; see `cached_types`
 
 
 ENTRIES_CACHE: Final = "raftmq.schedules"

@@ -8,7 +8,9 @@ import uuid
 from base64 import b64encode
 from collections.abc import Iterator
 from datetime import datetime, timedelta, timezone
+from decimal import Decimal
 from pathlib import Path
+from signal import Signals
 from typing import Any
 from urllib.parse import quote, unquote
 
@@ -305,6 +307,8 @@ def test_http_and_python_clients_share_cached_values(calm_cluster: Cluster) -> N
         assert prices.get("green/tea") == [1, "b"]
         status, _ = call(other, "PUT", path, {"value": 1, "version": seen["version"]})
         assert status == 409
+        prices.put("green/tea", (Decimal("4.20"), Signals.SIGINT))
+        assert done(one, "GET", path)["value"] == ["4.20", 2]
         assert done(one, "DELETE", path) == {"done": 1}
         assert prices.get("green/tea") is None
         assert call(one, "GET", path)[0] == 404

@@ -165,7 +165,8 @@ def test_json_serializer_avoids_pickle(triple: Cluster) -> None:
     """With pickle, any client that can write to the cluster can run code in the readers."""
     plain = caches["plain"]
     plain.set("a", {"pair": (1, 2)})
-    assert plain.get("a") == {"pair": [1, 2]}
+    assert plain.get("a") == {"pair": (1, 2)}
+    plain.set("a", {"pair": [1, 2]})
     with pytest.raises(InvalidArgument, match="cannot be stored"):
         plain.set("a", object())
     with Client(triple.url) as client:

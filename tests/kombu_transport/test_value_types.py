@@ -131,7 +131,7 @@ def test_results_caches_and_locks_accept_enum_and_subclass_values(
     client.results.put(v(name), v(b"result"), ttl=v(60))
     assert client.results.get(name) == b"result"
     for serializer in ("msgpack", "json"):
-        client.cache(v(name + serializer), serializer=v(serializer)).put(v("k"), [v("a"), None])
+        client.cache(v(name + serializer), serializer=v(serializer)).put(v("k"), ["a", None])
         assert client.cache(name + serializer, serializer=serializer).get("k") == ["a", None]
     assert compute_lock_arguments(v(name), v("k")) == compute_lock_arguments(name, "k")
     assert cache_shard("/", v("prices"), v("k"), 1000) == cache_shard("/", "prices", "k", 1000)

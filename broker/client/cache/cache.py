@@ -181,9 +181,8 @@ class Cache(CacheCalls):
         To prevent a cache stampede, only one process computes the value while the others wait. If
         that process crashes or its function raises, the next one takes over.
 
-        The result is returned as a later read would return it; most serializers turn a tuple into a
-        list, for example. It is not stored if the key was written or deleted while `function` was
-        running, because it could be based on stale data.
+        The result is returned as a later read would return it. It is not stored if the key was
+        written or deleted while `function` was running, because it could be based on stale data.
 
         Args:
             key: The key.

@@ -15,6 +15,8 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import Any, Final
 
+import msgspec
+
 from broker.client.cache.coherence import CacheCoherence
 from broker.client.cache.copies import (
     CachedData,
@@ -26,7 +28,7 @@ from broker.client.cache.copies import (
 )
 from broker.client.cache.local_copy import LocalCopy
 from broker.client.cache.plans import CachePlans, Plan, T
-from broker.client.cache.serializers import SERIALIZERS
+from broker.client.cache.serializers import SERIALIZERS, deserialize
 from broker.client.locks.base_lock import BaseLock
 from broker.client.locks.deadline import LockDeadline
 from broker.client.locks.locking import BlockingLocks, LockFactory
@@ -106,7 +108,10 @@ class CacheCalls:
                 self._counts.hits += 1
                 if data is None:
                     return default
-                return data if type(data) is int else self._decode(data)  # type: ignore[arg-type]
+                try:
+                    return data if type(data) is int else self._decode(data)  # type: ignore[arg-type]
+                except msgspec.DecodeError:  # cheaper for plain values than looking for types first
+                    return deserialize(SERIALIZERS[self.options.serializer], data)
         except (KeyError, TypeError):
             pass  # no copy, a copy that was just dropped, or an unhashable key
         return UNKNOWN

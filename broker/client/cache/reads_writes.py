@@ -87,7 +87,9 @@ class CacheReads:
 
         for part in chunked(keys, KEYS_PER_OPERATION):
             self._sender.send(
-                lambda seq, part=part: p.ReadCache(seq, ask.table.name, part, newest=True),  # type: ignore[misc]
+                lambda seq, part=part: p.ReadCache(
+                    seq, ask.table.name, part, newest=True, types=True
+                ),  # type: ignore[misc]
                 partial(on_response, part),
                 ask.fail,
             )
@@ -115,7 +117,7 @@ class CacheReads:
     def _send_read(self, table: CopyTable, keys: tuple[str, ...]) -> None:
         sent_ms = self._sender.lease_clock()
         self._sender.send(
-            lambda seq: p.ReadCache(seq, table.name, keys),
+            lambda seq: p.ReadCache(seq, table.name, keys, types=True),
             lambda value: self._on_response(table, keys, sent_ms, value),
             lambda error: self._on_rejected(table, keys, error),
         )

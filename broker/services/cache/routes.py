@@ -22,7 +22,8 @@ from broker.errors import Code
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire.base import convert_struct
-from broker.wire.cache import CacheView, KeyPage, OwnedChange, deletion_error
+from broker.wire.cache import CacheView, KeyPage, OwnedChange, Read, deletion_error
+from broker.wire.cached_types import split_types
 from broker.wire.peers import ReplyRecord
 from broker.wire.placement import cache_key, cache_shard
 
@@ -256,7 +257,7 @@ def _read_plan(caller: plans.Caller, operation: p.ReadCache, config: Config) -> 
             caller.session, [cache_key(vhost, cache, keys[at]) for at in places]
         )
         queries.append(plans.make_query(shard, plans.kind_for_count(kind, len(places)), question))
-    if len(queries) == 1:
+    if len(queries) == 1 and operation.types:
         return queries[0]  # a single shard's response is forwarded unchanged
     seq, count = operation.seq, len(keys)
 
@@ -264,10 +265,16 @@ def _read_plan(caller: plans.Caller, operation: p.ReadCache, config: Config) -> 
         joined: list[Any] = [0] * count
         for (_, places), answer in zip(parts, answers, strict=True):
             for at, read in zip(places, msgspec.msgpack.decode(answer), strict=True):
-                joined[at] = read
+                joined[at] = read if operation.types else _without_types(read)
         return p.Replied(seq, joined)
 
     return plans.Gather(queries, join)
+
+
+def _without_types(answer: Any) -> Any:
+    if answer and isinstance((read := Read(*answer)).value, bytes):
+        return read._replace(value=split_types(read.value)[0])
+    return answer
 
 
 def _count_plan(seq: int, question: CountKeysQuestion, config: Config) -> plans.Gather:

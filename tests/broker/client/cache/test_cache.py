@@ -154,8 +154,8 @@ def test_incr_preserves_ttl(town: SimulatedCacheClients) -> None:
 @pytest.mark.parametrize(
     ("serializer", "value", "read"),
     [
-        ("msgpack", {"a": (1, b"x")}, {"a": [1, b"x"]}),
-        ("json", {"a": (1, 2.5)}, {"a": [1, 2.5]}),
+        ("msgpack", {"a": (1, b"x")}, {"a": (1, b"x")}),
+        ("json", {"a": (1, 2.5)}, {"a": (1, 2.5)}),
         ("pickle", (1, {2}), (1, {2})),
         ("bytes", b"\x00", b"\x00"),
         ("msgpack", True, True),
@@ -384,8 +384,8 @@ def test_get_or_compute_computes_once(town: SimulatedCacheClients) -> None:
         computed.append(1)
         return (1, 2)
 
-    assert here.get_or_compute("a", compute) == [1, 2]
-    assert there.get_or_compute("a", compute) == [1, 2] and len(computed) == 1
+    assert here.get_or_compute("a", compute) == (1, 2)
+    assert there.get_or_compute("a", compute) == (1, 2) and len(computed) == 1
     assert here.get_or_compute("none", lambda: None) is None
     assert there.get_or_compute("none", compute) is None
     assert town.locks.held == 0
