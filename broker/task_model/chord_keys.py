@@ -6,6 +6,7 @@ body therefore names its own key in a `KEY_FIELD`, so that an erasure can find a
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from typing import Final
 
 CHORD_KEY: Final = "chord-unlock-"
@@ -27,3 +28,13 @@ LEADS_TO: Final = "raftmq_chords"
 
 Nodes cannot find them in the body, which may be pickled, compressed or encrypted.
 """
+RETRIED_S: Final = 30 * 86_400.0
+
+
+def retried_key(task_id: str) -> str:
+    """Return the key of an empty marker: an operator has retried a task outside its workflow.
+
+    Like a task's state, it never fills the result store.
+    """
+    digest = blake2b(ascii(task_id).encode(), digest_size=16).hexdigest()
+    return f"celery-task-meta-raftmq-retried-{digest}"

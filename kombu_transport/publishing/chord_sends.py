@@ -27,6 +27,8 @@ logger = logging.getLogger(__name__)
 SEND_ID: Final = "raftmq_chord_send"
 IS_POLLED: Final = "raftmq_chord_is_polled"
 """Options of a chord's body. The second is its group ID if `celery.chord_unlock` finishes it."""
+IS_NESTED: Final = "raftmq_chord_is_nested"
+"""Option of the body of a watched chord whose header contains groups."""
 WATCHED: Final = "w"
 """Starts the ID of a send that gives the chord a watch; see `results.chord_watch`."""
 IS_INHERITED: Final = "raftmq_of_outer_chord"
@@ -43,7 +45,7 @@ def identifying_send(run: Callable[..., Any], _: object) -> Callable[..., Any]:
     def run_identified(self: Any, /, header: Any, body: Any, *args: Any, **options: Any) -> Any:
         app = options.get("app") or self.app
         if len(args) <= 1 and _uses_raftmq(app):  # the next argument would be `app`
-            for name in (SEND_ID, IS_POLLED):  # of an enclosing chord, whose body this one is
+            for name in (SEND_ID, IS_POLLED, IS_NESTED):  # of a chord whose body this one is
                 for inherited in (options, self.options, body.options):
                     inherited.pop(name, None)
             steps = current_steps()

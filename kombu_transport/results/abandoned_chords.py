@@ -1,8 +1,12 @@
-"""Fails the chords that no task will complete, as after a part has raised `Ignore`.
+"""Ends the chords that no task will complete, as after a part has raised `Ignore`.
 
 A chord is *idle* while no part is counted and no message leads to it, and it is *abandoned* once it
 has been idle for `result_chord_expires`. Twice in that time, one of the workers *sweeps*: it lists
 the open chords, and scans the queues until it has found a message for each.
+
+An abandoned chord fails only if a worker has noted for each missing part that it raised `Ignore`.
+Any other may have succeeded: its parts were dismissed, or its sender got an error and sent another
+chord. Errbacks could undo that work, so such a chord is only deleted.
 
 A scan is not atomic, so it could miss a workflow that keeps moving between shards. It therefore
 reads the newest messages several times, and three consecutive sweeps must agree.
@@ -12,6 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from operator import methodcaller
@@ -25,11 +30,19 @@ from celery.exceptions import ChordError
 from kombu.exceptions import ContentDisallowed, DecodeError
 
 from broker.errors import PreconditionFailed
-from broker.task_model.chord_keys import WATCH_KEY
+from broker.task_model.chord_keys import WATCH_KEY, retried_key
+from broker.task_model.workflows import own_tasks
 from broker.wire.live_tasks import ScanChords, ScannedChords
 from broker.wire.results import FoundChords, ListChords
-from kombu_transport.results.chord_repair import KEEP_S, end_unless_claimed
-from kombu_transport.results.chord_watch import VHOST_CHARACTERS, ChordWatch, watch_prefix
+from kombu_transport.results.chord_repair import KEEP_S, ChordRepair, end_unless_claimed
+from kombu_transport.results.chord_watch import (
+    OWNER_FIELD,
+    VHOST_CHARACTERS,
+    ChordWatch,
+    Ignored,
+    Notes,
+    cluster_of,
+)
 from kombu_transport.runtime.client import link_of_app
 from kombu_transport.worker.finalizing.callback_context import task_context
 from kombu_transport.worker.step_keys import body_steps
@@ -58,7 +71,7 @@ class ChordSweep:
         self._backend, self._ttl = backend, backend._chord_ttl()
         self._period = self._rest = backend.sweep_period
         self._chord_prefix = backend.get_key_for_chord("-")[:-1]
-        self._watch_prefix = watch_prefix(backend.broker_vhost)
+        self._watch_prefix = backend.watch_prefix
         self._turn_key = f"{self._watch_prefix}{self._chord_prefix}sweep-{self._period:g}"
         self._idle_key = f"{self._turn_key}-idle"
         self._pages = 0.0
@@ -76,18 +89,30 @@ class ChordSweep:
 
     def _run(self) -> None:
         results, groups = self._backend.client.results, self._open_groups()
-        self._drop_awaited(groups)
+        unawaited = dict(groups)
+        self._drop_awaited(unawaited)
         stored = results.get(self._idle_key)
         earlier = _decode_idle(stored) if stored else {}
         idle: dict[bytes, int] = {}  # a chord and its count -> the periods for which it was idle
+        left: list[tuple[str, Any, bytes]] = []
         for group in groups:
             self._count_pages(1 / READS_PER_PAGE)
             progress = results.chord_progress(self._chord_prefix + group)
+            notes = self._maintain(group, progress)
+            if group not in unawaited or len(idle) >= IDLE_MAX:
+                continue
             name = blake2b(ascii((group, progress)).encode(), digest_size=8).digest()
-            periods = earlier.get(name, -1) + 1
-            is_due = periods * self._period >= self._ttl
-            if not (is_due and self._end(group, progress, periods)) and len(idle) < IDLE_MAX:
-                idle[name] = periods
+            idle[name] = periods = earlier.get(name, -1) + 1
+            if periods * self._period < max(self._ttl, notes.sent.ttl if notes.sent else 0):
+                continue
+            if not self._must_fail(progress, notes):
+                left.append((group, progress, name))
+            elif self._fail(group, notes):
+                del idle[name]
+        for group, progress, name in left:  # last, because a failed chord counts in an outer one
+            if results.chord_progress(self._chord_prefix + group) == progress:
+                self._delete(group, progress)
+            del idle[name]
         if idle or stored:
             ttl = max(KEEP_S, self._ttl) + 2 * self._rest
             results.put(self._idle_key, msgspec.msgpack.encode(idle), ttl=ttl)
@@ -146,31 +171,99 @@ class ChordSweep:
                     self._count_pages(1)
                     unfinished.append(shard)
 
-    def _end(self, group: str, progress: Any, periods: int) -> bool:
-        """Fail or clean up an idle chord, and return False if it must stay."""
-        backend, key = self._backend, self._chord_prefix + group
-        watch, is_open = ChordWatch(backend, key), progress is not None and not progress.ended
-        if (stored := watch.read()) is None:
-            # A part that outlives its chord's tombstone starts a chord without a size. One with a
-            # size is from an earlier client, and expires.
-            if is_open and progress.size is None:
-                end_unless_claimed(backend, key)
-            return True
-        if periods * self._period < stored[0].ttl:
-            return False
-        if is_open:
-            try:
-                body = watch.body(*stored)
-            except (ContentDisallowed, DecodeError) as error:
-                logger.error("chord %r is abandoned, but its body is unreadable: %s", group, error)
-                return False
-            if not self._fail(group, key, body, stored[0].headers):
-                return False
-        watch.delete()
-        return True
+    def _maintain(self, group: str, progress: Any) -> Notes:
+        """Renew an open chord's watch, and return it with only the ignored tasks that still count.
 
-    def _fail(self, group: str, key: str, body: Any, headers: dict[str, Any]) -> bool:
-        """Fail a chord, and return False if another worker is finishing it."""
+        Results expire, so each sweep looks for those that have been stored from outside.
+        """
+        backend, key = self._backend, self._chord_prefix + group
+        notes = (watch := ChordWatch(backend, key)).read()
+        if not (notes.exist and _is_open(progress)):
+            return notes
+        watch.renew()
+        if notes.ignored:
+            cluster, left = cluster_of(backend.app), []
+            is_body_done = self._is_body_done(watch, notes)
+            counted = {str(part[1]) for part in self._parts(key)}
+            for note in notes.ignored:
+                # Since the backup, a restored chord may have been completed from outside.
+                if note.cluster == cluster and counted.isdisjoint(note.parts.values()):
+                    self._count_pages(1 / READS_PER_PAGE)
+                    if is_body_done or self._is_dealt_with(group, note):
+                        watch.excuse(note)
+                    else:
+                        left.append(note)
+            notes.ignored = left
+        return notes
+
+    def _parts(self, key: str) -> Iterator[Any]:
+        for value in self._backend.ensured(methodcaller("chord_values", key)):
+            with suppress(ContentDisallowed, DecodeError):  # or no sweep would get past it
+                yield self._backend.decode(value)
+
+    def _is_body_done(self, watch: ChordWatch, notes: Notes) -> bool:
+        """Return whether somebody has run or revoked the body without waiting for the chord."""
+        assert notes.body is not None
+        try:
+            tasks = own_tasks(watch.body(*notes.body))
+        except (ContentDisallowed, DecodeError):
+            return False
+        states_now = (self._state_of(task["options"]["task_id"]) for task in tasks)
+        return not states.READY_STATES.isdisjoint(states_now)
+
+    def _is_dealt_with(self, group: str, note: Ignored) -> bool:
+        """Return whether an ignored task or its part has succeeded, or has been retried."""
+        ids = list({note.task_id, *note.parts.values()})
+        broker = link_of_app(self._backend.app, "spare").client()
+        if broker.results.get(retried_key(note.task_id)) is not None:
+            return True
+        is_repaired = bool(ChordRepair(self._backend, group).offers(ids))
+        return is_repaired or states.SUCCESS in map(self._state_of, ids)
+
+    def _state_of(self, task_id: str) -> Any:
+        with suppress(ContentDisallowed, DecodeError):
+            return self._backend.get_task_meta(task_id, cache=False)["status"]
+        return states.SUCCESS  # when in doubt, no errback runs
+
+    def _must_fail(self, progress: Any, notes: Notes) -> bool:
+        ignored = {part for note in notes.ignored for part in note.parts}
+        if not (ignored and _is_open(progress) and progress.size):
+            return False
+        return bool(progress.count + len(ignored) >= progress.size)
+
+    def _delete(self, group: str, progress: Any) -> None:
+        """Delete an idle chord without any consequence, unless it is another application's."""
+        backend, key = self._backend, self._chord_prefix + group
+        has_watch = (watch := ChordWatch(backend, key)).read().exist
+        if _is_open(progress):
+            # A part that outlives its chord's tombstone starts a chord without a size.
+            owners = (
+                each[0].get(OWNER_FIELD) for each in self._parts(key) if type(each[0]) is dict
+            )
+            if not (has_watch or progress.size is None or self._watch_prefix in owners):
+                return
+            logger.warning("chord %r is abandoned, so neither its body nor its errbacks run", group)
+            end_unless_claimed(backend, key)
+        if has_watch:
+            watch.delete()
+
+    def _fail(self, group: str, notes: Notes) -> bool:
+        """Fail a chord, and return False if it must stay."""
+        backend, key = self._backend, self._chord_prefix + group
+        watch = ChordWatch(backend, key)
+        assert notes.body is not None
+        try:
+            body, headers = watch.body(*notes.body), notes.body[0].headers
+        except (ContentDisallowed, DecodeError) as error:
+            logger.error("chord %r is abandoned, but its body is unreadable: %s", group, error)
+            return False
+        is_ended = self._end_with_error(group, key, body, headers)
+        if is_ended:
+            watch.delete()
+        return is_ended
+
+    def _end_with_error(self, group: str, key: str, body: Any, headers: dict[str, Any]) -> bool:
+        """Call the errbacks, and return False if another worker is finishing the chord."""
         backend = self._backend
         error = ChordError(
             f"Chord {group} was abandoned: no part has finished for {self._ttl:g} s, and no task "
@@ -199,3 +292,7 @@ class ChordSweep:
         return SimpleNamespace(
             app=app, task=task, name=task.name, id=group, _context=context, request_dict=headers
         )
+
+
+def _is_open(progress: Any) -> bool:
+    return progress is not None and not progress.ended

@@ -1,16 +1,19 @@
 """The *watch* of an open chord, which stores what a worker needs to finish it without its parts.
 
-A watched chord does not expire. Its sender stores the watch, the worker that ends the chord deletes
-it, and `abandoned_chords.py` handles the watches that remain.
+A watched chord does not expire. Its sender starts the watch, the worker that ends the chord deletes
+it, and `abandoned_chords.py` handles the watches that remain. Workers before 0.6.0 do neither, so a
+watch does expire unless a sweep renews it. A chord that has lost its watch can still finish.
 
-A watch is itself a chord that never completes, because a shard can list only those. Each send of
-the chord adds one part, which is a line of JSON followed by the serialized body.
+A watch is itself a chord that never completes, because a shard can list only those. Each of its
+parts is a *note*, which is a line of JSON and optional data.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from hashlib import blake2b
+from operator import methodcaller
 from typing import Any, Final
 
 import msgspec
@@ -23,28 +26,74 @@ from broker.errors import RaftMQError
 from broker.task_model.chord_keys import KEY_FIELD, WATCH_KEY
 from broker.task_model.tenants import SCOPE
 from broker.wire.keys import KEY
+from broker.wire.live_tasks import ScanChords, ScannedChords
 from broker.wire.plain_values import plain
 from kombu_transport.publishing.chord_sends import SEND_ID, WATCHED
+from kombu_transport.results.chord_repair import KEEP_S
+from kombu_transport.runtime.client import link_of_app
 from kombu_transport.runtime.tenants import request_with, schema_headers, scope_of_call
 
 IMMEDIATELY_S: Final = 0.001
 """The time to live that deletes a chord. Ending it would leave a tombstone."""
+LONG_S: Final = 30 * 86_400.0
+"""Minimum time to live of a watch that has a nested header, or that a worker has written to."""
 VHOST_CHARACTERS: Final = 12
+OWNER_FIELD: Final = "raftmq_queues"
+"""Field of a chord's part with its `watch_prefix`, which is needed once the watch has expired."""
 
 
-class Watch(msgspec.Struct, frozen=True, kw_only=True):
-    """The line of JSON. Its key comes first, because nodes search only the start of a part."""
+class Note(msgspec.Struct, frozen=True, tag=True):
+    """The key comes first, because nodes search only the start of a part."""
 
     key: str = msgspec.field(name=KEY_FIELD)
+    send: str  #: the ID of the send, because a chord can be sent again
+
+
+class Sent(Note, frozen=True):
     ttl: float  #: the sender's `result_chord_expires`
-    headers: dict[str, Any]  #: those that select the tenant of the errbacks
     header: Any  #: `GroupResult.as_tuple()` if the header contains groups, otherwise None
+
+
+class Ignored(Note, frozen=True):
+    """A task has raised `Ignore`, so some parts will not be counted."""
+
+    task_id: str
+    parts: dict[str, str]  #: the name of each such part -> its task ID
+    cluster: str  #: see `cluster_of`
+
+
+class Body(Note, frozen=True):
+    """Precedes the first `Ignored`. Its data is the serialized body."""
+
+    headers: dict[str, Any]  #: those that select the tenant of the errbacks
     content_type: str
     content_encoding: str
 
 
+class Excused(Note, frozen=True):
+    """Somebody has dealt with an ignored task, for example by storing its result."""
+
+    task_id: str
+
+
 _encode: Final = msgspec.json.Encoder(enc_hook=lambda value: str(plain(value))).encode
-_decode: Final = msgspec.json.Decoder(Watch).decode
+_decode: Final = msgspec.json.Decoder(Sent | Ignored | Body | Excused).decode
+
+
+class Notes:
+    """The notes about the latest send of a chord."""
+
+    def __init__(self, values: list[bytes]) -> None:
+        lines = (value.partition(b"\n") for value in values if value)
+        notes = [(_decode(line), data) for line, _, data in lines]
+        self.exist = bool(notes)
+        self.sent = next((note for note, _ in notes[::-1] if isinstance(note, Sent)), None)
+        notes = [each for each in notes if each[0].send == (self.sent or notes[-1][0]).send]
+        self.body = next(((note, data) for note, data in notes if isinstance(note, Body)), None)
+        excused = {note.task_id for note, _ in notes if isinstance(note, Excused)}
+        self.ignored = [
+            note for note, _ in notes if isinstance(note, Ignored) and note.task_id not in excused
+        ]
 
 
 def is_watched(body: Any) -> bool:
@@ -62,26 +111,51 @@ def watch_prefix(broker_vhost: str) -> str:
     return WATCH_KEY + blake2b(broker_vhost.encode(), digest_size=VHOST_CHARACTERS // 2).hexdigest()
 
 
+def cluster_of(app: Any) -> str:
+    """Return the ID of the broker's cluster, which a restore changes.
+
+    Raises:
+        PreconditionFailed: If the upgrade to 0.6.0 is not finalized.
+    """
+    step = link_of_app(app, "spare").client().call(partial(ScanChords, span=1), None)
+    return msgspec.convert(step, ScannedChords).cluster
+
+
 class ChordWatch:
     """Access to the watch of the chord that has the key `chord_key`."""
 
     def __init__(self, backend: Any, chord_key: str) -> None:
         self._backend, self._app = backend, backend.app
-        self.key = watch_prefix(backend.broker_vhost or "") + chord_key
+        self.key = backend.watch_prefix + chord_key
 
     def store(self, body: Any, header: Any, ttl: float) -> None:
-        content_type, encoding, data = self._serialize(body)
-        watch = Watch(
-            key=self.key,
-            ttl=ttl,
-            headers=self._tenant_headers(body),
-            header=None if header is None else header.as_tuple(),
-            content_type=content_type,
-            content_encoding=encoding,
-        )
-        part, value = _send_id(body), b"%b\n%b" % (_encode(watch), str_to_bytes(data))
-        self._backend._while_sending(
-            self.key, lambda results: results.chord_part(self.key, part, value)
+        note = Sent(self.key, _send_id(body), ttl, None if header is None else header.as_tuple())
+        life = (ttl or KEEP_S) if header is None else self._long_life
+        add = methodcaller("chord_part", self.key, note.send, _encode(note), ttl=life)
+        self._backend._while_sending(self.key, add)
+
+    @property
+    def _long_life(self) -> float:
+        return max(LONG_S, float(self._backend._chord_ttl()))
+
+    def renew(self) -> None:
+        self._backend.ensured(methodcaller("chord_start", self.key, None, self._long_life))
+
+    def note_ignored(self, body: Any, task_id: str, parts: dict[str, str], cluster: str) -> None:
+        """Record an ignored task. This must run in its tenant."""
+        send, (content_type, encoding, data) = _send_id(body), self._serialize(body)
+        headers = self._tenant_headers(body)
+        self._add(Body(self.key, send, headers, content_type, encoding), "", str_to_bytes(data))
+        self._add(Ignored(self.key, send, task_id, parts, cluster), (task_id, parts, cluster))
+
+    def excuse(self, note: Ignored) -> None:
+        self._add(Excused(self.key, note.send, note.task_id), note.task_id)
+
+    def _add(self, note: Note, name: object, data: bytes = b"") -> None:
+        part = blake2b(ascii((type(note), note.send, name)).encode(), digest_size=16).hexdigest()
+        value = b"%b\n%b" % (_encode(note), data)
+        self._backend.ensured(
+            methodcaller("chord_part", self.key, part, value, ttl=self._long_life)
         )
 
     def _serialize(self, body: Any) -> Any:
@@ -92,22 +166,19 @@ class ChordWatch:
         return serialization.dumps(None, "json")
 
     def _tenant_headers(self, body: Any) -> dict[str, Any]:
-        sender, own = request_with(KEY), body.options.get("headers") or {}
+        sender, own = request_with(KEY), body["options"].get("headers") or {}
         headers = {KEY: sender and sender.headers[KEY], **schema_headers(), **own}
         headers[SCOPE] = scope_of_call(self._app, headers)
         names = (KEY, SCOPE, *schema_headers())
         return {name: headers[name] for name in names if headers[name] is not None}
 
-    def read(self) -> tuple[Watch, bytes] | None:
-        """Return the watch of the chord's latest send and its serialized body, if it has one."""
-        values = self._backend.ensured(lambda results: results.chord_values(self.key))
-        line, _, data = (values or [b""])[-1].partition(b"\n")
-        return (_decode(line), data) if line else None
+    def read(self) -> Notes:
+        return Notes(self._backend.ensured(methodcaller("chord_values", self.key)))
 
-    def body(self, watch: Watch, data: bytes) -> Any:
+    def body(self, note: Body, data: bytes) -> Any:
         """Return the body's signature. Raises a Kombu error unless the application accepts it."""
         accept = serialization.prepare_accept_content(self._app.conf.accept_content)
-        body = serialization.loads(data, watch.content_type, watch.content_encoding, accept=accept)
+        body = serialization.loads(data, note.content_type, note.content_encoding, accept=accept)
         return maybe_signature(body, app=self._app)
 
     def release(self, body: Any, chord_key: str, part: str, ttl: float) -> None:

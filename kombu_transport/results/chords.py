@@ -46,11 +46,18 @@ from broker.wire.queues import DEATHS
 from kombu_transport import errors
 from kombu_transport import url as urls
 from kombu_transport.config.options import BEYOND_GRACE_S
+from kombu_transport.publishing.chord_sends import IS_NESTED
 from kombu_transport.publishing.retries import is_temporary
 from kombu_transport.publishing.steps import current_steps
 from kombu_transport.results.abandoned_chords import ChordSweep
 from kombu_transport.results.chord_repair import KEEP_S, ChordRepair, end_unless_claimed
-from kombu_transport.results.chord_watch import ChordWatch, is_watched
+from kombu_transport.results.chord_watch import (
+    OWNER_FIELD,
+    ChordWatch,
+    cluster_of,
+    is_watched,
+    watch_prefix,
+)
 from kombu_transport.results.consumer import leaf_results
 from kombu_transport.results.states import StoredState
 from kombu_transport.results.unconfirmed import GOES_AHEAD, UnconfirmedWrites
@@ -134,6 +141,10 @@ class ChordMixin:
                 return urls.address_of(connection).vhost
         return None
 
+    @cached_property
+    def watch_prefix(self) -> str:
+        return watch_prefix(self.broker_vhost or "")
+
     @property
     def sweep_period(self) -> float:
         """Seconds between two searches for abandoned chords, or 0 if chords never expire."""
@@ -141,6 +152,12 @@ class ChordMixin:
 
     def sweep_chords(self) -> None:
         ChordSweep(self).run_if_due()
+
+    def note_ignored(self, group_id: str, body: Any, task_id: str, parts: dict[str, str]) -> None:
+        """Let a sweep fail a chord for the parts that an ignored task leads to."""
+        if is_watched(body) and self.sweep_period and self.broker_vhost is not None:
+            watch = ChordWatch(self, self.get_key_for_chord(group_id))
+            watch.note_ignored(body, task_id, parts, cluster_of(self.app))
 
     def _open_ttl(self) -> float:
         """Return the time to live of a chord that this process sends."""
@@ -173,6 +190,8 @@ class ChordMixin:
         if type(parts) in (list, tuple) and any(isinstance(part, GroupResult) for part in parts):
             self._save_group(group_id, header := self.app.GroupResult(group_id, parts))
         if is_watched(body):
+            if header is not None:
+                body.options[IS_NESTED] = True
             watch = ChordWatch(self, self.get_key_for_chord(group_id))
             watch.store(body, header, self._chord_ttl())
 
@@ -293,7 +312,8 @@ class ChordMixin:
         )
 
     def encode_part(self, key: str, task_id: Any, state: str, result: Any) -> bytes:
-        value = self.encode([{KEY_FIELD: key}, task_id, state, self.encode_result(result, state)])
+        names = {KEY_FIELD: key, OWNER_FIELD: self.watch_prefix}
+        value = self.encode([names, task_id, state, self.encode_result(result, state)])
         data: bytes = str_to_bytes(value)
         return data
 
@@ -474,9 +494,11 @@ class ChordMixin:
 
     def _saved_header(self, group_id: Any, key: str, body: Any) -> Any:
         """Return a header that contains groups as a tuple. Its saved group may have expired."""
-        if is_watched(body) and (stored := ChordWatch(self, key).read()):
-            return stored[0].header
+        if is_watched(body) and (sent := ChordWatch(self, key).read().sent):
+            return sent.header
         saved = self.ensured(methodcaller("get", self.get_key_for_group(group_id)))
+        if saved is None and is_watched(body) and body["options"].get(IS_NESTED):
+            raise LookupError("the layout of the header's groups has expired")
         return None if saved is None else self.decode(saved)["result"]
 
     def _read_members(self, header: Any, key: str) -> None:

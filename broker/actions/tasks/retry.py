@@ -34,6 +34,7 @@ from broker.client.tasks.retry_effects import EffectReader
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message
 from broker.errors import NotFound, PreconditionFailed, Refused
 from broker.protocol import task_key
+from broker.task_model.chord_keys import RETRIED_S, retried_key
 from broker.task_model.labels import label_of
 from broker.task_model.links import UNKNOWN_LINKS
 from broker.task_model.progress import RESUMES
@@ -263,6 +264,8 @@ def _from_result(
     content.headers |= _displayed_arguments(result, past.last) | _fairness_header(past.last)
     content.headers[RESUMES] = None if how.start_over else id
     retry.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
+    if not has_succeeded and (past.end is None or past.end.state == "ignored"):
+        client.results.put(retried_key(id), b"", ttl=RETRIED_S)  # for its abandoned chord
     client.publish(content, *target, mandatory=True, priority=task.priority, options=options)
     retry.remove_dead_letters(client, letters)
     return RetryOutcome(new_id, target.routing_key, effects=effects)

@@ -37,6 +37,7 @@ from kombu_transport.worker.deploys.trial_runs import ON_TRIAL, run_trial
 from kombu_transport.worker.outcome import claims
 from kombu_transport.worker.outcome.decision import ClaimVerdict, judge
 from kombu_transport.worker.outcome.facts import Claim
+from kombu_transport.worker.outcome.ignored_parts import note_if_part
 from kombu_transport.worker.outcome.soft_limits import ignoring_soft_limit
 from kombu_transport.worker.outcome.unsent_steps import (
     abilities_of,
@@ -93,9 +94,17 @@ def _call_hook(task: Any, hook: Callable[..., Any], /, *args: Any, **kwargs: Any
     try:
         return hook(*args, **kwargs)
     except Exception as error:
+        if isinstance(error, Ignore):
+            _note_ignored(task, task.request, error)
         attach_stored_failure(task.request, error)
         claim_error(task, error)
         raise
+
+
+def _note_ignored(task: Any, context: Any, error: BaseException) -> None:
+    is_decided = isinstance(error, claims.AlreadyDecided)
+    if not (is_decided or error.args in ((FINISHED_LATE,), (SUPERSEDED,))):  # by another run
+        note_if_part(task, context, error)
 
 
 def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
@@ -117,8 +126,9 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
                 else:
                     with around():
                         value = require_started(task, call(*args, **kwargs))
-            except Ignore:
+            except Ignore as ignored:
                 confirm_progress()  # its last state is its outcome
+                _note_ignored(task, context, ignored)
                 raise
         except Exception as error:
             attach_stored_failure(context, error)

@@ -3,22 +3,32 @@
 from __future__ import annotations
 
 import threading
+from contextlib import contextmanager
 from datetime import date
 from functools import partial
 
 import pytest
 from celery import Celery, chain, chord, group
 from celery.exceptions import ChordError, Ignore
+from kombu import Queue
+from kombu.exceptions import OperationalError
 
 from broker import protocol as p
+from broker.actions.tasks.dismiss import DismissTasks
+from broker.client import Client
 from broker.client.session import core
 from broker.task_model.chord_keys import CHORD_KEY
+from broker.testing.celery_worker import running_worker
 from broker.wire.features import NEWEST
 from broker.wire.results import ListChords
 from kombu_transport.results.abandoned_chords import ChordSweep
+from kombu_transport.results.chord_watch import ChordWatch
+from tests.end_to_end.disks import restored, resume
+from tests.end_to_end.test_backup_record import back_up
 from tests.kombu_transport.lifecycle.support import WAIT_S, define, echo
 from tests.kombu_transport.results.support import Request
-from tests.support.cluster import eventually
+from tests.support.cluster import Cluster, eventually
+from tests.support.commands import raftmq
 
 pytestmark = pytest.mark.slow
 
@@ -27,7 +37,7 @@ class Site:
     def __init__(self, app, client):
         self.app, self.client, self.ends, self.gate = app, client, {}, threading.Event()
 
-        def ignore():
+        def ignore(*_):
             raise Ignore
 
         def body(values, name):
@@ -44,12 +54,18 @@ class Site:
     def send(self, name, *header):
         return chord(header, self._body(name).on_error(self._errback(name=name)))()
 
-    def wait_for_parts(self, result, count):
-        progress = partial(self.client.results.chord_progress, CHORD_KEY + result.parent.id)
-        eventually(lambda: progress().count == count, WAIT_S, "the parts")
+    def held(self):
+        return self.echo(2).set(queue="held")
+
+    def assert_quiet_end(self, *results):
+        assert self.open_keys()
+        self.sweep(6)
+        assert self.ends == {} and self.open_keys() == []
+        assert {self.app.AsyncResult(each.id).state for each in results} <= {"PENDING"}
 
     def settle(self):
-        self.echo().delay().get(timeout=WAIT_S)
+        for _ in range(2):  # for the tasks that the first ones send
+            self.echo().delay().get(timeout=WAIT_S)
         is_busy = lambda: self.client.browse("celery", "checked_out").messages  # noqa: E731
         eventually(lambda: not is_busy(), WAIT_S, "the acknowledgements")
 
@@ -121,23 +137,151 @@ def test_chord_outlives_its_results_while_a_task_leads_to_it(site, app, client, 
     eventually(lambda: not site.open_keys(), WAIT_S, "the end of the watches")
 
 
-def test_abandoned_chord_fails_a_day_after_its_last_part(site, client, start_worker):
+def test_abandoned_chord_fails_a_day_after_its_last_part(site, app, start_worker):
+    def hook(*_):
+        raise Ignore
+
+    early = define(app, echo, "early", before_start=hook).s
     start_worker()
-    waiting = site.echo(2).set(queue="held")
-    alive, dismissed = (site.send(name, site.echo(1), waiting.clone()) for name in "ab")
-    empty = site.send("no part", site.ignore())
-    site.wait_for_parts(dismissed, 1)
+    parts = {
+        "part": site.ignore(),
+        "hook": early(1),
+        "chain": chain(site.ignore(), site.echo(), site.echo()),
+        "inner chord": chord([site.echo(3), site.ignore()], site.echo()),
+        "later chord": chain(site.ignore(), chord([site.echo(), site.echo()], site.echo())),
+        "later group": chain(site.ignore(), group(site.echo(), site.echo())),
+        "group": group(site.ignore(), site.ignore()),
+    }
+    alive = site.send("alive", site.ignore(), site.held())
+    results = [site.send(name, site.echo(1), part) for name, part in parts.items()]
+    results.append(site.send("no part", site.ignore()))
     site.settle()
-    site.sweep(5)
-    assert site.ends == {"no part": [ChordError]}
-    client.call(partial(p.DismissTasks, keys=(p.task_key(dismissed.parent[1].id),)), None)
     site.sweep(2)
-    assert "b" not in site.ends
-    site.sweep(4)
-    assert site.ends == {"no part": [ChordError], "b": [ChordError]}
-    for result in (empty, dismissed):
-        assert type(site.app.AsyncResult(result.id).result) is ChordError
-    assert [key.endswith(alive.parent.id) for key in site.open_keys()] == [True, True]
+    assert site.ends == {}
+    site.sweep()
+    assert site.ends == {name: [ChordError] for name in (*parts, "no part")}
+    for result in results:
+        assert type(app.AsyncResult(result.id).result) is ChordError
+    site.sweep(3)
+    assert [key.endswith(alive.parent.id) for key in site.open_keys()] == [True]
+
+
+def test_dismissed_part_never_leads_to_errbacks(site, app, client, start_worker):
+    def replace(task):
+        return task.replace(site.held())
+
+    def resend(task):
+        task.signature_from_request().apply_async(queue="held")
+        raise Ignore
+
+    replaced, resent = (define(app, f, f.__name__, bind=True).s for f in (replace, resend))
+    start_worker()
+    results = [
+        site.send("whole", site.held(), site.held()),
+        site.send("rest", site.echo(1), site.held()),
+        site.send("beside an ignored part", site.ignore(), site.held()),
+        site.send("chain", site.echo(1), chain(site.held(), site.echo())),
+        site.send("inner", site.echo(1), chord([site.ignore(), site.held()], site.echo())),
+        site.send("replaced", site.echo(1), replaced()),
+        site.send("resent", site.echo(1), resent()),
+    ]
+    site.settle()
+    ids = tuple(message.task_id for message in client.browse("held").messages)
+    assert DismissTasks(task_ids=ids, force=True).act(client).removed == 8
+    site.assert_quiet_end(*results)
+
+
+@pytest.mark.parametrize("sent", [0, 1, 2])
+def test_chord_whose_send_raised_calls_no_errbacks(site, app, client, start_worker, sent):
+    arguments = {"x-max-length": 1, "x-overflow": "reject-publish"}
+    full = Queue("full", queue_arguments=arguments)
+    start_worker()
+    site.echo(0).apply_async(queue=full)
+    header = [*[site.ignore(), site.echo(1)][:sent], site.echo(2).set(queue=full, retry=False)]
+    with pytest.raises(OperationalError):
+        site.send("rejected", *header)
+    site.settle()
+    site.assert_quiet_end()
+
+
+def test_ignored_part_that_was_dealt_with_calls_no_errbacks(site, app, url, tmp_path, start_worker):
+    app.conf.result_extended = True  # from which a retry is rebuilt
+
+    def second_time(task):
+        if not site.gate.is_set():
+            task.update_state(state="FAILURE", meta=ValueError())
+            raise Ignore
+
+    flaky = define(app, second_time, "flaky", bind=True).s
+    start_worker()
+    stored, retried, body = (site.send(name, site.echo(1), flaky()) for name in "abc")
+    step = site.send("d", site.echo(1), chain(flaky(), site.echo()))
+    site.settle()
+    site.gate.set()
+    app.backend.mark_as_done(stored.parent[1].id, 2)
+    app.backend.mark_as_done(body.id, 3)
+    for task in (retried.parent[1], step.parent[1].parent):
+        options = "--force", "--yes", "--url", url
+        done = raftmq("task", "retry", task.id, *options, cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+    site.settle()
+    site.sweep()
+    stored.parent[1].forget()
+    body.forget()
+    site.assert_quiet_end(stored, retried, body, step)
+
+
+def test_restored_chord_calls_no_errbacks(tmp_path):
+    """Another process may have completed its ignored part after the backup."""
+
+    @contextmanager
+    def site_of(cluster):
+        with (
+            Celery(
+                "lifecycle", broker=cluster.url, backend=cluster.url, set_as_current=False
+            ) as app,
+            Client(cluster.url) as client,
+        ):
+            yield Site(app, client)
+            app.backend.client.close()
+
+    with Cluster(tmp_path / "old", 1, shards=4) as cluster, site_of(cluster) as site:
+        with running_worker(site.app):
+            site.send("a", site.echo(1), site.ignore())
+            site.settle()
+        assert back_up(cluster, tmp_path / "backup").returncode == 0
+        site.sweep(3)
+        assert site.ends == {"a": [ChordError]}
+    with restored(tmp_path / "backup", tmp_path / "new", 1) as cluster, site_of(cluster) as site:
+        resume(cluster)
+        site.assert_quiet_end()
+
+
+def test_watch_expires_unless_a_worker_renews_it(site, app, client):
+    """Workers of 0.5.0 end a chord, but neither sweep nor delete its watch."""
+    app.conf.result_expires = 1
+    finished = site.send("finished", site.held())
+    client.results.chord_end(CHORD_KEY + finished.parent.id)
+    assert len(site.open_keys()) == 1
+    eventually(lambda: not site.open_keys(), WAIT_S, "the expiry")
+
+
+def test_chord_that_outlived_its_watch_is_still_deleted(site, app, client, start_worker):
+    start_worker()
+    result = site.send("a", site.echo(1), site.held())
+    site.settle()
+    ChordWatch(app.backend, CHORD_KEY + result.parent.id).delete()
+    client.delete_queue("held")
+    site.assert_quiet_end(result)
+
+
+def test_body_never_gets_nested_values_without_their_layout(site, app, client, start_worker):
+    result = site.send("a", site.echo(1), chain(site.echo(2), group(site.echo(), site.echo())))
+    ChordWatch(app.backend, CHORD_KEY + result.parent.id).delete()
+    assert client.results.delete(app.backend.get_key_for_group(result.parent.id))
+    start_worker()
+    eventually(lambda: site.ends, WAIT_S, "the end")
+    assert site.ends == {"a": [ChordError]}
 
 
 def test_part_that_is_counted_elsewhere_postpones_the_failure(site, app, start_worker):

@@ -15,6 +15,7 @@ from broker.core.cluster.cluster import Cluster
 from broker.core.sessions.queries import View
 from broker.services.queues.machine import QueueMachine
 from broker.task_model.chord_keys import LEADS_TO
+from broker.task_model.links import REPAIRS_PART
 from broker.wire.commands import last_id
 from broker.wire.live_tasks import ChordsQuestion, ScannedChords
 from broker.wire.queues import FAILED_TASKS
@@ -30,6 +31,7 @@ class _Properties(msgspec.Struct):
 
 class _Headers(msgspec.Struct):
     group: Any = None
+    repairs: Any = msgspec.field(default=None, name=REPAIRS_PART)
 
 
 class _Content(msgspec.Struct, array_like=True):
@@ -59,7 +61,7 @@ def scan_chords(cluster: Cluster, view: View, question: ChordsQuestion) -> Scann
             queues = filter(None, map(cluster.topology.queue_by_id, message.queues))
             if any(each.vhost == question.vhost and each.name != FAILED_TASKS for each in queues):
                 groups.update(_groups_of(message.payload))
-    return ScannedChords(list(groups), high, 2 * span + 1, high == end)
+    return ScannedChords(list(groups), high, 2 * span + 1, high == end, cluster.id.hex())
 
 
 def _groups_of(payload: bytes) -> Iterator[str]:
@@ -70,3 +72,6 @@ def _groups_of(payload: bytes) -> Iterator[str]:
     yield from content.properties.chords
     if isinstance(content.headers.group, str):
         yield content.headers.group
+    match content.headers.repairs:
+        case [str(group), _]:  # an operator's retry of a part
+            yield group

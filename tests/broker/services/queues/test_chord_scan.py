@@ -6,6 +6,7 @@ import pytest
 from broker import protocol as p
 from broker.services.queues.task_list import chords
 from broker.task_model.chord_keys import LEADS_TO
+from broker.task_model.links import REPAIRS_PART
 from broker.wire.live_tasks import ScannedChords
 from broker.wire.queues import FAILED_TASKS
 from tests.broker.services.queues.clusters import RemovalCluster
@@ -44,7 +45,8 @@ def test_scan_covers_unfinished_tasks_in_any_state():
     for later in (["later"], 5):
         publish(shop, "q", p.encode_content(p.Content({LEADS_TO: later}, {"group": [1]}, b"")))
     publish(shop, "q", b"\xc1")
-    assert groups_of(shop.ann) == ["delayed", "in flight", "later", "paused"]
+    shop.send("e", **{REPAIRS_PART: ["retried", "a"]})
+    assert groups_of(shop.ann) == ["delayed", "in flight", "later", "paused", "retried"]
     assert groups_of(shop.cluster.worker(queues=(), vhost="other")) == []
 
 
