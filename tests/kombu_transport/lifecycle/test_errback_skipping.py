@@ -9,6 +9,7 @@ from kombu import Exchange, Queue
 
 from broker.actions.tasks.new_task import NewTask, build_task_message
 from broker.cli.commands.queues import queue as queue_commands
+from broker.cli.commands.tasks import task as task_commands
 from broker.client import Content
 from broker.task_model.links import SUMMARY, read_links
 from broker.wire.queues import PREVIEW_MAX
@@ -90,6 +91,21 @@ def test_large_dead_letter_is_skipped_only_after_errback(app, client, start_work
     assert "errbacks already ran for 1 task: refund\n" in done.stdout
     shop.drain()
     assert result.state == "SUCCESS"
+
+
+@pytest.mark.parametrize("compression", [None, "gzip"])
+def test_timeline_names_errback_that_prevents_retry(app, client, start_worker, compression):
+    app.conf.task_compression = compression
+    shop = Orders(app, client)
+    start_worker()
+    for step, is_named in (
+        (shop.price.s(2).on_error(shop.refund()), True),
+        (shop.price.s(2), False),
+    ):
+        id = shop.run(step | shop.double.s()).parent.id
+        shown = CliRunner().invoke(task_commands, ["show", id, "--url", app.conf.broker_url])
+        text = " ".join(shown.stdout.split())
+        assert "A retry continues" in text and ("errbacks have run (refund)" in text) is is_named
 
 
 def test_only_unreadable_tasks_have_a_summary(app, client):

@@ -147,9 +147,8 @@ def read_failure(client: Client, line: TaskLine) -> Failure | None:
         if (content := decode_kept_message(kept)) is None:
             return Failure(retry_id(run), False, None, UNKNOWN_LINKS)
         body = json_of(content.body, tuple[Any, Any, Any])
-        return Failure(
-            retry_id(run), True, body and body[2], read_links(content.headers, content.body)
-        )
+        links = read_links(content.headers, content.body, content.properties)
+        return Failure(retry_id(run), True, body and body[2], links)
     return None
 
 

@@ -74,6 +74,8 @@ class RemainderReader:
             is_dead = any(each.line.state == views.DEAD for each in traces)
             if not retried_as and all(each.state == views.NOT_SENT for each in steps[0].tasks):
                 continues, sentence = self._outlook(task, followers, failure, is_dead)
+                if continues and failure:
+                    sentence += self._errback_caution(failure.links)
             elif not retried_as and steps[0].kind != views.BODY_STEP:
                 sentence = "The next step was already sent. A retry would send it again."
         return Remainder(
@@ -85,6 +87,13 @@ class RemainderReader:
             retried_as=retried_as,
             sentence=sentence,
         )
+
+    def _errback_caution(self, links: Links) -> str:
+        effects = EffectReader(self._client).effects([links])
+        if not (effects.errbacks or effects.unknown):
+            return ""
+        ran = f"have run ({', '.join(effects.errbacks)})" if effects.errbacks else "are unknown"
+        return f" Its errbacks {ran} and may have undone the workflow, so it is skipped by default."
 
     def _update_states(self, steps: list[Step], task: TaskLine) -> None:
         """Fill in the tasks that have been sent since. A retry does not change their IDs."""
@@ -115,7 +124,7 @@ class RemainderReader:
             sentence = f"A retry will not continue the workflow, because {_why_not_kept(task)}."
             return False, sentence + (" Its dead letter has the next steps." if is_dead else "")
         links, body = failure.links, enclosing_body(task, followers)
-        if body and not links.is_known:
+        if body and links.is_opaque:
             if body.header_id != task.group_id:
                 return False, f"A retry continues the chain, but {UNKNOWN_CHAIN}."
             links = Links(chord=body.header_id, body=Links(steps=(body.task,)))
