@@ -112,6 +112,11 @@ class EraseRuns(RunFilters, kw_only=True):
 
     def _notes(self, view: ErasureView) -> Iterator[str]:
         yield from _describe_remaining(view.remaining)
+        if view.runs and not view.results:
+            yield (
+                "not searched: another result backend, such as Redis. RaftMQ has no result of "
+                "these runs, so if the application uses one, delete their results there"
+            )
         if not self.containing or len(self.filters()) > 1:
             yield (
                 "not searched: failed chords and the results of unsent chain steps. To include "

@@ -151,6 +151,16 @@ def test_erasure_reports_run_with_arguments_beyond_limit(
     assert not erase_runs(client, TaskFilter(text="lee@example.com")).remaining.truncated_runs
 
 
+def test_erasure_without_results_names_other_backends(
+    app: Celery, client: Client, single: Cluster, queue: str
+) -> None:
+    for is_ignored in (True, False):
+        sent = app.send_task("store", ("rita@example.com",), queue=queue, ignore_result=is_ignored)
+        runs_of(client, sent.id)
+        output = raftmq(single, "task", "erase", "rita@example.com", "--yes", text=True)
+        assert ("another result backend" in output) == is_ignored
+
+
 def test_extended_result_does_not_show_hidden_arguments(
     app: Celery, client: Client, single: Cluster, tmp_path: Path
 ) -> None:
