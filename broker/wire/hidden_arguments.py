@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from broker.wire.hashed_text import HashedText, TextHasher, decode_hashed_text
 from broker.wire.redaction import MASK
-from broker.wire.search_words import words_of
+from broker.wire.search_words import ADDRESS, words_of
 from broker.wire.secret_arguments import MASKED, NOT_KEPT
 from broker.wire.task_ends import (
     ARGUMENTS_MAX,
@@ -60,6 +60,7 @@ _VISIBLE_RUNS: Final = re.compile(
 _BRACES: Final = re.compile(r"([{}])")
 _KEYS: Final = re.compile(_KEY)
 _CHUNK: Final = re.compile(r"\S+")
+_LINK_PATH: Final = re.compile(r"""(https?://[^\s/?#'"]*+)[/?#][^\s'"]+""", re.IGNORECASE)
 
 
 def identifiers_only(arguments: str) -> str:
@@ -92,7 +93,11 @@ def _without_nested_keys(shown: str) -> str:
 
 def may_hide(end: TaskEnd) -> bool:
     """Return whether a run may have anything to hide. This is fast for most that do not."""
-    return not (end.state in RETRIABLE or _ONLY_IDENTIFIERS.fullmatch(end.arguments))
+    if end.state in RETRIABLE:
+        return False
+    return (
+        "://" in end.message or "@" in end.message or not _ONLY_IDENTIFIERS.fullmatch(end.arguments)
+    )
 
 
 def is_truncated(arguments: str) -> bool:
@@ -129,11 +134,11 @@ def hide_arguments(
     if end.group_id and private.startswith(parent := f"'{end.parent_id}'", 1):
         # An errback is recognized by this ID, which need not be a UUID.
         shown = shown.replace(MASKED, parent, 1) if shown.startswith(MASKED, 1) else shown
-    if shown == private:
-        return end if whole is None else replace(end, kept=encode(""))
     message = end.message
-    if _has_own_message(end):
+    if _has_own_message(end) and (private or not label):  # unless `keep_arguments=True`
         message = _without_words(message, set(words_of(private)).difference(words_of(shown)))
+    if shown == private and message == end.message:
+        return end if whole is None else replace(end, kept=encode(""))
     text = end.arguments if message == end.message else f"{end.arguments} {end.message}"
     arguments = truncate_text(shown, max(1, ARGUMENTS_MAX - len(label))) + label
     return replace(end, arguments=arguments, message=message, kept=encode(text))
@@ -147,7 +152,11 @@ def _has_own_message(end: TaskEnd) -> bool:
 
 
 def _without_words(message: str, hidden: set[bytes]) -> str:
-    """Mask each part between spaces that has a hidden word, so that a link goes as a whole."""
+    """Mask each part between spaces that has a hidden word, so that a link goes as a whole.
+
+    Email addresses and the paths of links are masked too, because the task may have looked them up.
+    """
     words = {word for word in hidden if len(word) >= REPEATED_WORD_BYTES_MIN}
     masked = _CHUNK.sub(lambda f: f[0] if words.isdisjoint(words_of(f[0])) else MASK, message)
+    masked = ADDRESS.sub(MASK, _LINK_PATH.sub(rf"\1/{MASK}", masked))
     return truncate_text(masked, MESSAGE_MAX)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import string
 from typing import Final
 
 from broker.wire.task_ends import TaskEnd
+
+ADDRESS: Final = re.compile(r"(?<![\w.+-])[\w.+-]++@[\w-]++(?:\.[\w-]++)+")
+"""Matches an email address."""
 
 _SEPARATORS: Final = (string.punctuation + string.whitespace + "\0").encode()
 _SPACES: Final = bytes.maketrans(_SEPARATORS, b" " * len(_SEPARATORS))

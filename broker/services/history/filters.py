@@ -16,8 +16,9 @@ from broker.services.history.blocks import (
 from broker.services.history.summaries import InternedKinds
 from broker.wire.failure_causes import cause_of, mask_random_ids, plain_cause_of, without_statuses
 from broker.wire.hashed_text import HashedSearch, decode_hashed_text
-from broker.wire.search_words import searchable_text, words_of
-from broker.wire.task_ends import STOPPED, is_derived_id, is_rerun
+from broker.wire.phrases import Phrase
+from broker.wire.search_words import ADDRESS, searchable_text, words_of
+from broker.wire.task_ends import STOPPED, TaskEnd, is_derived_id, is_rerun
 from broker.wire.tasks import EndedTask, TaskFilter, matches_task_name
 
 
@@ -92,6 +93,8 @@ class RowFilter:
         self._id_print = fingerprint(self._text.encode())
         self._word_prints = {word: fingerprint(word) for word in self._words}
         self._hashed = {word: HashedSearch([word.decode()]) for word in self._words}
+        phrases = [Phrase(each, embedded=True) for each in ADDRESS.findall(self._text)]
+        self._addresses = [(each, HashedSearch(each.forms)) for each in phrases]
         self._rejected_kinds: dict[object, set[int]] = {}
         self.matches_kind = cache(partial(_matches_kind, vhost, wanted))
 
@@ -160,6 +163,20 @@ class RowFilter:
         end = row.end
         if self._text in (end.task_id, end.parent_id, end.root_id, end.group_id):
             return True
+        return self._has_words(end) and self._has_addresses(end)
+
+    def _has_addresses(self, end: TaskEnd) -> bool:
+        """Match each address whole, because its words may belong to other people's addresses."""
+        return all(
+            phrase.is_in(searchable_text(end))
+            or (
+                isinstance(end.kept, bytes)
+                and phrase.is_in(hashed.reveal(decode_hashed_text(end.kept)))
+            )
+            for phrase, hashed in self._addresses
+        )
+
+    def _has_words(self, end: TaskEnd) -> bool:
         missing = self._words.difference(words_of(searchable_text(end)))
         if not (missing and isinstance(end.kept, bytes)):
             return bool(self._words) and not missing

@@ -68,6 +68,25 @@ def test_hidden_run_is_found_and_erased_by_its_words(is_sealed):
     assert_replicas_agree(cluster)
 
 
+def test_retry_message_hides_links_and_addresses_that_are_not_arguments():
+    worker = TaskCluster().worker()
+    message = f"503 from https://shop.example/reset/{TOKEN}/ for ann@example.org"
+    worker.run([end(state=EndState.RETRY, id="a", arguments="(7,)", error="E", message=message)])
+    (run,) = worker.tasks.runs(TaskFilter())
+    assert (run.arguments, run.message) == ("(7,)", "503 from https://shop.example/*** for ***")
+    assert erasable(worker, TOKEN) == erasable(worker, "ann@example.org") == {"a"}
+
+
+@pytest.mark.parametrize("state", [EndState.SUCCESS, EndState.FAILURE])
+def test_search_matches_an_address_as_a_whole(state):
+    worker = TaskCluster().worker()
+    calls = {"ann": MAIL, "bob": "('bob@example.org', 'Dear Ann')"}
+    worker.run([end(state=state, id=id, arguments=text) for id, text in calls.items()])
+    assert (
+        ids(worker, text="ann@example.org") == ids(worker, text="dear ANN@example.org") == ["ann"]
+    )
+
+
 def test_search_reads_only_blocks_with_hidden_word(monkeypatch):
     cluster = TaskCluster()
     worker = cluster.worker()
