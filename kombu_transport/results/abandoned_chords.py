@@ -243,7 +243,10 @@ class ChordSweep:
             if not (has_watch or progress.size is None or self._watch_prefix in owners):
                 return
             logger.warning("chord %r is abandoned, so neither its body nor its errbacks run", group)
+            backend.ensured(methodcaller("chord_start", key, None, self._ttl))
             end_unless_claimed(backend, key)
+        elif has_watch and progress is not None:  # its worker may not have shortened `NEVER_S`
+            backend.ensured(methodcaller("delete", key))
         if has_watch:
             watch.delete()
 
@@ -282,6 +285,7 @@ class ChordSweep:
                     raise error
                 except ChordError:  # Celery reads the traceback from the stack
                     backend.chord_error_from_stack(body, error)
+        backend.ensured(methodcaller("chord_part", key, ABANDONED_PART, b"", ttl=self._ttl))
         end_unless_claimed(backend, key)
         return True
 

@@ -37,6 +37,11 @@ IMMEDIATELY_S: Final = 0.001
 """The time to live that deletes a chord. Ending it would leave a tombstone."""
 LONG_S: Final = 30 * 86_400.0
 """Minimum time to live of a watch that has a nested header, or that a worker has written to."""
+NEVER_S: Final = 5 * 365 * 86_400.0
+"""Time to live of a watched chord. 0 would keep the one that a worker before 0.6.0 has set.
+
+A tombstone inherits it, so whoever ends the chord must shorten it first.
+"""
 VHOST_CHARACTERS: Final = 12
 OWNER_FIELD: Final = "raftmq_queues"
 """Field of a chord's part with its `watch_prefix`, which is needed once the watch has expired."""

@@ -52,6 +52,7 @@ from kombu_transport.publishing.steps import current_steps
 from kombu_transport.results.abandoned_chords import ChordSweep
 from kombu_transport.results.chord_repair import KEEP_S, ChordRepair, end_unless_claimed
 from kombu_transport.results.chord_watch import (
+    NEVER_S,
     OWNER_FIELD,
     ChordWatch,
     cluster_of,
@@ -240,7 +241,8 @@ class ChordMixin:
         self._keep_session()
         part = f"{task_id}:{index}"  # a header can contain the same task id twice
         key = self.get_key_for_chord(group_id)
-        ttl = 0 if is_watched(request.chord) else self._chord_ttl()
+        ttl = self._chord_ttl()
+        ttl = NEVER_S if ttl and is_watched(request.chord) else ttl
         data = self.encode_part(key, task_id, state, result)
 
         def report_part(results: Any) -> Any:
@@ -345,6 +347,8 @@ class ChordMixin:
             with body_steps(key, body, None):
                 self.chord_error_from_stack(maybe_signature(body, app=self.app), error)
         self._release_watch(key, body, "")
+        if is_watched(body):
+            self.ensured(methodcaller("chord_start", key, None, self._chord_ttl()))
         self.ensured(lambda results: results.chord_end(key))
 
     def _release_watch(self, key: str, body: Any, part: str) -> None:

@@ -266,6 +266,36 @@ def test_watch_expires_unless_a_worker_renews_it(site, app, client):
     eventually(lambda: not site.open_keys(), WAIT_S, "the expiry")
 
 
+def test_part_lifts_the_expiry_that_an_older_worker_has_set(site, app, client, start_worker):
+    app.conf.result_expires = 1
+    results, key, body = client.results, CHORD_KEY + "g", site._body("a").set(raftmq_chord_send="w")
+    results.chord_start(key, 3)
+    results.chord_part(
+        key, "old", app.backend.encode_part(key, "old", "SUCCESS", 0), index=0, ttl=2
+    )
+    app.backend.on_chord_part_return(Request("g", 1, body), "SUCCESS", 1)
+    results.put("clock", b"", ttl=2)
+    eventually(lambda: results.get("clock") is None, WAIT_S, "the old expiry")
+    app.backend.on_chord_part_return(Request("g", 2, body), "SUCCESS", 2)
+    start_worker()
+    eventually(lambda: site.ends, WAIT_S, "the body")
+    assert site.ends == {"a": [[0, 1, 2]]}
+    eventually(lambda: results.chord_progress(key) is None, WAIT_S, "the end of the tombstone")
+
+
+def test_tombstone_of_an_abandoned_chord_expires(site, app, client, start_worker):
+    app.conf.result_expires = 1
+    start_worker()
+    failed = site.send("a", site.echo(1), site.ignore())
+    deleted = site.send("b", site.echo(1), site.held())
+    site.settle()
+    client.delete_queue("held")
+    for result in (failed, deleted):
+        progress = partial(client.results.chord_progress, CHORD_KEY + result.parent.id)
+        eventually(lambda progress=progress: progress() is None, WAIT_S, "the expiry")
+    assert site.ends == {"a": [ChordError]}
+
+
 def test_chord_that_outlived_its_watch_is_still_deleted(site, app, client, start_worker):
     start_worker()
     result = site.send("a", site.echo(1), site.held())

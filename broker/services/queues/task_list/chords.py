@@ -6,6 +6,7 @@ escape the scan. A task's successor is published before the task's own message i
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -23,6 +24,8 @@ from broker.wire.queues import FAILED_TASKS
 STEP_MESSAGES: Final = 400
 STEP_BYTES: Final = 1 << 20
 """Limits of one step: the messages read, and their approximate size."""
+_GROUP_ID: Final = re.compile(rb'"group_id": ?"([ !#-~]{1,255})"')
+"""An option of a later step in a JSON body. Workers before 0.6.0 do not set `LEADS_TO`."""
 
 
 class _Properties(msgspec.Struct):
@@ -69,7 +72,7 @@ def _groups_of(payload: bytes) -> Iterator[str]:
         content = _decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, TypeError, OverflowError):
         return
-    yield from content.properties.chords
+    yield from content.properties.chords or map(bytes.decode, _GROUP_ID.findall(payload))
     if isinstance(content.headers.group, str):
         yield content.headers.group
     match content.headers.repairs:

@@ -1,5 +1,7 @@
 """Tests the scan for the chords that unfinished tasks lead to."""
 
+import json
+
 import msgspec
 import pytest
 
@@ -48,6 +50,13 @@ def test_scan_covers_unfinished_tasks_in_any_state():
     shop.send("e", **{REPAIRS_PART: ["retried", "a"]})
     assert groups_of(shop.ann) == ["delayed", "in flight", "later", "paused", "retried"]
     assert groups_of(shop.cluster.worker(queues=(), vhost="other")) == []
+
+
+def test_step_that_an_older_worker_has_sent_leads_to_its_chord():
+    shop = RemovalCluster()
+    links = {"chain": [{"task": "last", "options": {"group_id": "g", "chord": {"task": "body"}}}]}
+    publish(shop, "q", p.encode_content(p.Content({}, {}, json.dumps([[], {}, links]).encode())))
+    assert groups_of(shop.ann) == ["g"]
 
 
 @pytest.mark.parametrize(("limit", "value"), [("STEP_MESSAGES", 4), ("STEP_BYTES", 400)])
