@@ -229,6 +229,7 @@ class RecordingChannel(StdChannel):
             mandatory=not exchange or expects_queue,
             declarations=declarations,
             created_ms=created_us // 1000,
+            vhost=get_app_link(app, "outbox").address.vhost,
         )
         name, id = (sanitize_name(message.headers.get(each)) for each in ("task", "id"))
         row = Row(

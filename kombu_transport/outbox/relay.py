@@ -170,6 +170,9 @@ class Relay:
                 break
             try:
                 message = _decode(row.message)
+                if message.vhost not in (None, self.link.address.vhost):
+                    # Another application has this one's name, and its own sweeper sends the row.
+                    raise ValueError(f"it needs a worker in the virtual host {message.vhost!r}")
                 self._declare(client, message.declarations, deadline)
                 pending = pipeline.publish(
                     message.payload,

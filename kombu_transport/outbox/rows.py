@@ -33,6 +33,7 @@ class StoredMessage(msgspec.Struct, frozen=True):
     mandatory: bool
     declarations: list[Declaration]
     created_ms: int
+    vhost: str | None = None  #: of the sender; None in rows of 0.5.0 and earlier
 
 
 class Row(NamedTuple):

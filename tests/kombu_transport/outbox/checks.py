@@ -337,6 +337,19 @@ def test_rejected_row_is_named_and_does_not_block_others(orm, shop, caplog):
     assert caplog.text.count(f"row {row.id} with task echo[{rejected.id}] was rejected") == 1
 
 
+def test_row_is_sent_only_to_its_virtual_host(orm, single, monkeypatch):
+    monkeypatch.setattr(relay, "REJECTED_RETRY_US", 0)
+    production, staging = (Shop(f"raftmq://{single.nodes[0].address}/{each}") for each in "ps")
+    production.leave_rows()
+    with orm.transaction():
+        production.echo.delay(1)
+    staging.sweep()
+    (row,) = rows()
+    assert "'p'" in row.error
+    production.sweep()
+    assert (production.received(), rows()) == ([1], [])
+
+
 @pytest.mark.parametrize("alias", ["default", "other"], ids=["django", "sqlalchemy"])
 def test_old_rows_of_another_application_are_reported_once(shop, alias, caplog, monkeypatch):
     monkeypatch.setattr("kombu_transport.outbox.sweeper.UNSWEPT_INTERVAL_S", 0)
