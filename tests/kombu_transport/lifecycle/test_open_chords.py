@@ -24,7 +24,6 @@ from broker.wire.results import ListChords
 from kombu_transport.results.abandoned_chords import ChordSweep
 from kombu_transport.results.chord_watch import ChordWatch
 from tests.end_to_end.disks import restored, resume
-from tests.end_to_end.test_backup_record import back_up
 from tests.kombu_transport.lifecycle.support import WAIT_S, define, echo
 from tests.kombu_transport.results.support import Request
 from tests.support.cluster import Cluster, eventually
@@ -249,7 +248,7 @@ def test_restored_chord_calls_no_errbacks(tmp_path):
         with running_worker(site.app):
             site.send("a", site.echo(1), site.ignore())
             site.settle()
-        assert back_up(cluster, tmp_path / "backup").returncode == 0
+        assert raftmq("backup", "backup", "--url", cluster.url, cwd=tmp_path).returncode == 0
         site.sweep(3)
         assert site.ends == {"a": [ChordError]}
     with restored(tmp_path / "backup", tmp_path / "new", 1) as cluster, site_of(cluster) as site:
