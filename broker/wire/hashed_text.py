@@ -52,7 +52,7 @@ _GENERATED_WORDS: Final = re.compile(
 _MAY_BE_GENERATED: Final = re.compile(r"-[0-9a-f]{2,4}-")
 _WHOLE_CHARS_MAX: Final = 2048
 _PIECES: Final = re.compile(r".{1,128}[^ \n]*", re.DOTALL)
-"""Cuts a text before whitespace, which no token contains or looks across."""
+"""Cuts a string before whitespace, which no token contains or looks across."""
 _MARKS: Final = re.compile(f"([{_WORD}{_SYMBOL}{_IDEOGRAPH}])")
 
 

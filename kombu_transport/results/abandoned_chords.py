@@ -202,7 +202,7 @@ class ChordSweep:
                 yield self._backend.decode(value)
 
     def _is_body_done(self, watch: ChordWatch, notes: Notes) -> bool:
-        """Return whether somebody has run or revoked the body without waiting for the chord."""
+        """Return whether the body was run or revoked without waiting for the chord."""
         assert notes.body is not None
         try:
             tasks = own_tasks(watch.body(*notes.body))

@@ -40,7 +40,7 @@ LONG_S: Final = 30 * 86_400.0
 NEVER_S: Final = 5 * 365 * 86_400.0
 """Time to live of a watched chord. 0 would keep the one that a worker before 0.6.0 has set.
 
-A tombstone inherits it, so whoever ends the chord must shorten it first.
+A tombstone inherits it, so the worker that ends the chord must shorten it first.
 """
 VHOST_CHARACTERS: Final = 12
 OWNER_FIELD: Final = "raftmq_queues"
@@ -76,7 +76,7 @@ class Body(Note, frozen=True):
 
 
 class Excused(Note, frozen=True):
-    """Somebody has dealt with an ignored task, for example by storing its result."""
+    """An ignored task was dealt with from outside, for example by storing its result."""
 
     task_id: str
 

@@ -17,7 +17,9 @@ from kombu import Producer
 from broker.backup.create import verify_backup
 from broker.cli import cli
 from broker.client import Client
+from broker.errors import PreconditionFailed
 from broker.wire.features import NEWEST
+from broker.wire.results import PurgeResults
 from tests.end_to_end.traffic import Publisher
 from tests.support.celery_app import record
 from tests.support.celery_worker import lines_of
@@ -115,8 +117,8 @@ def test_held_upgrade_and_its_rollback_lose_nothing_under_load(cluster, tmp_path
         eventually(
             lambda: "not finalized" in CliRunner().invoke(cli, words).output, READY_S, "a hold"
         )
-        with Client(cluster.url) as client:
-            assert client.io_thread().core.enabled < NEWEST
+        with Client(cluster.url) as client, pytest.raises(PreconditionFailed, match="finalized"):
+            client.call(lambda seq: PurgeResults(seq, 1, 1), None)
     time.sleep(2)  # without the hold, this would be enough to finalize the upgrade
     del cluster.settings["RAFTMQ_HOLD_UPGRADES"]
     for id in ("n1", "n2", "n3"):

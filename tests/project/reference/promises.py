@@ -521,7 +521,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/broker/core/cluster/test_leaders.py::test_deliveries_stay_in_order_if_a_link_fails_during_an_election",
         ],
         "no worker finalizes it within a day": [
-            "tests/broker/services/queues/test_pending_finalizations.py::test_pending_finalizations_are_limited_in_number_and_age",
+            "tests/broker/services/queues/test_pending_finalizations.py::test_removed_tasks_of_deleted_queue_are_kept_for_a_day",
         ],
         "Have the database check the [fencing token]": [
             "tests/end_to_end/test_examples.py::test_lock_example_rejects_stale_fencing_token",
