@@ -68,6 +68,12 @@ MOVED: Final = {
     "internals/decisions.md#four-wrappers-are-installed-for-any-broker": (
         "internals/decisions.md#a-few-wrappers-are-installed-for-any-broker"
     ),
+    "internals/decisions.md#unsecured-clusters-keep-working": (
+        "internals/decisions.md#a-node-on-a-network-requires-security"
+    ),
+    "internals/decisions.md#each-node-enforces-required-security": (
+        "internals/decisions.md#a-node-on-a-network-requires-security"
+    ),
     "internals/decisions.md#shard-0-records-the-enabled-features": (
         "internals/decisions.md#one-feature-level-per-release"
     ),

@@ -63,6 +63,8 @@ async def request_status(client: TestClient, route: Endpoint, auth: dict[str, st
             "/workers/{name}/resize": {"concurrency": 1},
         }.get(route.path, {})
         body = {"vhost": "shop", **more}
+    elif path == "/results/purge":
+        body = {"older_than": "1h"}
     sent = {} if route.method == "GET" else {"json": body}
     async with client.request(route.method, path, params=query, headers=auth, **sent) as answer:
         await answer.read()  # Old aiohttp clients hang on a connection with a large unread body.

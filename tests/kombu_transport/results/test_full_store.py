@@ -110,7 +110,10 @@ def test_queued_tasks_evict_oldest_results_and_new_tasks_wait_for_expiry(tmp_pat
             eventually(
                 lambda: node.metric("raftmq_results_evicted_total") > LIMIT, 10, "the metric"
             )
-            eventually(lambda: not (sent := try_delay(page)) or not sent.get(30), 30, "a rejection")
-            for each in (*failing, summed):
+            pages = []
+            while sent := try_delay(page):  # until the node has noticed that the shard is full
+                assert sent.get(timeout=30) == PAGE
+                pages.append(sent)
+            for each in (*failing, summed, *pages):
                 app.backend.client.results.expire(f"celery-task-meta-{each.id}", 0.1)
             assert eventually(lambda: try_delay(page), 30, "the expiry").get(timeout=30) == PAGE

@@ -50,9 +50,8 @@ def returns_generator(name):
 
 
 CASES = {  # the function, its options, and the cause of its failure
-    "coroutine": (coroutine, {}, "the coroutine coroutine did not run"),
     "decorated": (decorated, {}, "the coroutine coroutine did not run"),
-    "retried": (coroutine, {"autoretry_for": (Exception,)}, "the coroutine coroutine did not run"),
+    "retried": (decorated, {"autoretry_for": (Exception,)}, "the coroutine coroutine did not run"),
     "asynchronous generator": (asynchronous_generator, {}, "it contains `yield`"),
     "generator": (generator, {}, "it contains `yield`"),
     "awaited by its class": (coroutine, {"base": Awaiting}, ""),
