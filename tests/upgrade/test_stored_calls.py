@@ -9,6 +9,7 @@ import pytest
 from broker.testing.celery_worker import use_test_broker
 from tests.kombu_transport.app import unique_app as tasks
 from tests.kombu_transport.app.unique_workers import runs, values, worker_of
+from tests.support.cluster import eventually
 from tests.support.entry_points import entry_points_installed
 from tests.upgrade.earlier import LATEST, MixedVersionCluster, NoHistory, check_out
 
@@ -47,6 +48,8 @@ def test_stored_unique_calls_run(tmp_path):
         cluster.earlier.clear()
         cluster.restart("n1")
         cluster.wait_ready()
+        # A waiting worker would take the first call before the second one has joined it.
+        eventually(lambda: cluster.queue("celery").ready, 30, "the calls to become due")
         results = map(tasks.app.AsyncResult, ("first", "second"))
         with worker_of(cluster.url, tmp_path, pool="solo") as worker:
             assert (values(*results), runs(page)) == (["second", "second"], ["second"])
