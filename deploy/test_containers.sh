@@ -225,10 +225,14 @@ make_base_image() {
     say "building a base image from Debian packages"
     command -v debootstrap >/dev/null || install debootstrap || fail "debootstrap is missing; INSTALL=yes installs it."
     local tree="$WORK/base"
-    debootstrap --variant=minbase bookworm "$tree" \
+    debootstrap --variant=minbase --include=tzdata bookworm "$tree" \
       </dev/null >"$WORK/debootstrap.log" 2>&1 || { tail -n 5 "$WORK/debootstrap.log"; fail "debootstrap"; }
     # Debian's Python is too old, so this machine's must be relocatable, as uv's is.
-    cp --archive "$(python3 -c 'import sys; print(sys.base_prefix)')/." "$tree/usr/local"
+    local prefix
+    prefix=$(python3 -c 'import os, sys; print(os.path.realpath(sys.base_prefix))')
+    cp --archive "$prefix/." "$tree/usr/local"
+    mkdir -p "$tree${prefix%/*}"
+    [ -e "$tree$prefix" ] || ln -s /usr/local "$tree$prefix" # where it seeks time zones
     tar --create --file "$tar.part" --directory "$tree" --one-file-system \
       --exclude='./var/cache/apt/*' --exclude='./var/lib/apt/lists/*' --exclude='./usr/share/doc/*' .
     mv "$tar.part" "$tar"

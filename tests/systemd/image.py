@@ -121,10 +121,13 @@ def build_wheel(checkout, directory):
 def _install_dependencies(base, wheel, root):
     run_on_host("cp", "--archive", "--link", base, root)
     # The distribution's Python is too old, so the host's must be relocatable, as uv's is.
-    run_on_host("cp", "--archive", Path(sys.base_prefix).resolve(), root / "opt" / "python")
+    prefix = Path(sys.base_prefix).resolve()
+    run_on_host("cp", "--archive", prefix, root / "opt" / "host-python")
+    _run_in(root, "mkdir", "--parents", prefix.parent)
+    _run_in(root, "ln", "--symbolic", "/opt/host-python", prefix)  # where it seeks time zones
     options = ("--only-binary=:all:", "--dest", root / "wheels")
     run_on_host(*PIP, "download", *options, f"{wheel}[server]")
-    _run_in(root, "/opt/python/bin/python3", "-m", "venv", "/opt/raftmq")
+    _run_in(root, "/opt/host-python/bin/python3", "-m", "venv", "/opt/raftmq")
     _install(wheel, root)
     _run_in(root, "/opt/raftmq/bin/pip", "uninstall", "--yes", "raftmq")
 
