@@ -93,10 +93,10 @@ def _redaction_for(app: Any) -> Callable[..., bool] | None:
     return redact_headers
 
 
-def patching_subclass(on_init: Callable[[Any], None], _: object) -> Callable[[Any], None]:
+def patching_subclass(on_init: Callable[..., Any], _: object) -> Callable[..., Any]:
     @wraps(on_init)
-    def init_and_patch(self: Any) -> None:
-        on_init(self)
+    def init_and_patch(self: Any, /, *args: Any, **options: Any) -> None:
+        on_init(self, *args, **options)
         if "tenant_schemas_celery.app" in sys.modules:
             install(FIRST_APP_PATCHES)
 
