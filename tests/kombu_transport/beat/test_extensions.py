@@ -227,8 +227,11 @@ if sys.argv[2:]:
         for model in apps.get_models():
             editor.create_model(model)
     Row = apps.get_model("django_celery_beat", "PeriodicTask")
-    Row.objects.create(name="one-off", one_off=True, total_run_count=1)
-    Row.objects.create(name="clocked", clocked=1, total_run_count=1)
+    Clock = apps.get_model("django_celery_beat", "ClockedSchedule")
+    clock = Clock.objects.create(clocked_time="2020-01-01T00:00Z")
+    finished = [Row(name="one-off", one_off=True), Row(name="clocked", clocked=clock)]
+    Row.objects.bulk_create(finished)
+    Row.objects.update(total_run_count=1)
     start()  # the import skips these
     Row.objects.bulk_create([Row(name="report"), Row(name="deleted since the import")])
     start()
@@ -241,28 +244,14 @@ if sys.argv[2:]:
     Row.objects.update(enabled=False)
     start()
 """
-DJANGO_MODELS = """
-from django.db import models
-
-class PeriodicTask(models.Model):
-    name = models.TextField()
-    enabled = models.BooleanField(default=True)
-    one_off = models.BooleanField(default=False)
-    clocked = models.IntegerField(null=True)
-    total_run_count = models.IntegerField(default=0)
-"""
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not find_spec("django"), reason="needs Django")
+@pytest.mark.skipif(not find_spec("django_celery_beat"), reason="needs django-celery-beat")
 @pytest.mark.parametrize("apps", [[], ["django_celery_beat"]], ids=["without", "with"])
 def test_scheduler_requires_rows_of_django_celery_beat_to_be_imported(
     single: Cluster, tmp_path: Path, apps: list[str]
 ) -> None:
-    # The package limits the version of Django, so it is not always installed. An installed package
-    # takes precedence over this directory.
-    (tmp_path / "django_celery_beat").mkdir()
-    (tmp_path / "django_celery_beat" / "models.py").write_text(DJANGO_MODELS)
     url = f"{single.url.rstrip('/')}/django-beat-{len(apps)}"
     done = subprocess.run(
         [sys.executable, "-c", DJANGO_PROJECT, url, *apps],

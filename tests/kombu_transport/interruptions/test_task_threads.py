@@ -106,7 +106,7 @@ def test_cache_calls_of_task_wait_unless_they_have_a_timeout(site, shop):
                 as_task(app, lambda: prices.get("e", timeout=1))
         finally:
             site.restore()
-        assert [each.result(WAIT_S) for each in (storing, *calls)] == [[4, 2], 5, 6, 7]
+        assert [each.result(WAIT_S) for each in (storing, *calls)] == [(4, 2), 5, 6, 7]
     assert len(computed) == 1
 
 
