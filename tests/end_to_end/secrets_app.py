@@ -30,7 +30,7 @@ def create_app(url: str | None) -> Celery:
     def succeed(card):
         return quote(card)
 
-    @app.task(name="fail", shared=False)
+    @app.task(name="decline", shared=False)
     def fail(card):
         raise ValueError(f"card {ERROR} was declined")
 

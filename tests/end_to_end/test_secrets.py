@@ -122,7 +122,7 @@ def plant(shop: Shop, app, doomed: Worker) -> None:
 
     send("succeed", task_id=DONE).get(timeout=60)
     for task_id in (*(None,) * 5, FAILED):
-        send("fail", task_id=task_id).get(timeout=WAIT_S, propagate=False)
+        send("decline", task_id=task_id).get(timeout=WAIT_S, propagate=False)
     for result, state in (
         (send("postpone", task_id=RETRYING), "RETRY"),
         (send("block", task_id=RUNNING), "PROGRESS"),
@@ -136,12 +136,12 @@ def plant(shop: Shop, app, doomed: Worker) -> None:
     with Client(shop.url("shop")) as client:
         client.declare_queue("waiting")
         client.declare_queue("expired", arguments={"x-dead-letter-exchange": "none"})
-        _, content, options = build_task_message(NewTask("fail", [ARGUMENT]), "test")
+        _, content, options = build_task_message(NewTask("decline", [ARGUMENT]), "test")
         content.headers["x-key"] = TENANT
         for _ in range(3):
             client.publish(content, "", "waiting", options=options)
         client.publish(content, "", "expired", options={**options, "ttl_ms": 1})
-    entry = {"task": "fail", "args": [ARGUMENT], "every": "1h", "app": "secrets"}
+    entry = {"task": "decline", "args": [ARGUMENT], "every": "1h", "app": "secrets"}
     assert ask(shop.cluster.nodes[0], "/schedule/shop/pay", basic("shop"), "PUT", entry)[0] == 200
 
     def is_reported() -> bool:
@@ -240,7 +240,7 @@ def test_metrics_show_no_arguments_or_errors(shop: Shop) -> None:
 
 @pytest.mark.parametrize("user", ["looker", "prometheus"])
 def test_monitor_role_sees_exception_class(shop: Shop, user: str) -> None:
-    path = "/history/numbers?vhost=shop&task=fail"
+    path = "/history/numbers?vhost=shop&task=decline"
     assert ERROR in secrets_in(shop.get(path))  # a response that other users must not share
     (task,) = shop.get(path, user)["tasks"]
     assert (task["last_failure"]["error"], task["last_failure"]["message"]) == ("ValueError", "")
@@ -424,9 +424,9 @@ def test_logs_show_no_secret_even_after_operators_have_named_it(shop: Shop) -> N
         (lock,) = [each for each in client.locks.all("block") if "other" not in each.name]
     key = f"quote(card='{ARGUMENT}')"
     url = f"raftmq://admin:{PASSWORD}@{nodes[0].address}/shop"
-    entry = {"task": "fail", "args": [ARGUMENT], "kwargs": {"a": ARGUMENT}, "every": "1h"}
+    entry = {"task": "decline", "args": [ARGUMENT], "kwargs": {"a": ARGUMENT}, "every": "1h"}
     for method, path, body in (
-        ("POST", "/tasks", {"vhost": "shop", "task": "fail", "args": [ARGUMENT]}),
+        ("POST", "/tasks", {"vhost": "shop", "task": "decline", "args": [ARGUMENT]}),
         ("PUT", "/schedule/shop/later", entry | {"app": "secrets"}),
         ("POST", f"/tasks/{FAILED}/again", {"vhost": "shop"}),
         ("POST", "/history/again", {"vhost": "shop", "text": ERROR, "task": "none"}),
@@ -440,7 +440,7 @@ def test_logs_show_no_secret_even_after_operators_have_named_it(shop: Shop) -> N
             status, answer, _ = ask(nodes[1], path, login, method, body)
             assert status in (200, 403, 404), answer
     for words in (
-        ["task", "send", "fail", "--args", f'["{ARGUMENT}"]'],
+        ["task", "send", "decline", "--args", f'["{ARGUMENT}"]'],
         ["task", "retry", ERROR, "--yes"],
         ["task", "retry", "--cause", f"ValueError: card {ERROR} was declined", "--yes"],
         ["task", "erase", f"no {ARGUMENT}", "--yes"],
