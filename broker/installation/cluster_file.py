@@ -29,9 +29,9 @@ from broker.security.credentials import MIN_LENGTHS, generate_password
 from broker.system.text_files import as_utf_8, read_limited
 from broker.wire.access import APP_NAME
 
-FORMAT: Final = 2
-"""Format 2 adds removed nodes and CAs without a key. A file that has neither is written as
-format 1, which 0.4.0 reads.
+FORMAT: Final = 3
+"""Format 2 adds removed nodes and CAs without a key, and format 3 adds `safe_defaults`. A file is
+written in the oldest format that can hold it, so that the release that created it can read it.
 """
 CAS_MAX: Final = 8
 PORT_RANGE: Final = range(1024, PORT_MAX - len(PORTS) + 2)
@@ -82,6 +82,10 @@ class ClusterFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """All are trusted, and the last one issues certificates."""
     removed: tuple[NodeEntry, ...] | msgspec.UnsetType = msgspec.UNSET
     """Former nodes, whose IDs only the same address gets again."""
+    safe_defaults: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether the application's URL has this option. It does in formats 1 and 2, and printing that
+    URL again must not change how the application acknowledges its tasks.
+    """
 
     def __repr__(self) -> str:
         return f"<cluster file of {self.name}>"
@@ -102,7 +106,7 @@ class ClusterFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             tuple(addresses or (node.address for node in self.nodes)),
             tls=True,
             ca_data=encode_ca_data(self.cas),
-            safe_defaults=True,
+            safe_defaults=self.safe_defaults is not False,
         )
         return address.url_with(f"{APP_NAME}:{quote(self.app_password, safe='')}@")
 
@@ -127,6 +131,7 @@ def create_cluster(label: str, addresses: Iterable[str]) -> ClusterFile:
         admin_password=generate_password(),
         app_password=generate_password(),
         cas=(create_ca(),),
+        safe_defaults=False,
     )
     return add_nodes(empty, addresses)
 
@@ -196,7 +201,9 @@ def check_nodes(nodes: Sequence[NodeEntry]) -> None:
 
 def write_cluster_file(path: Path, cluster: ClusterFile) -> None:
     """Create or replace a cluster file. Raise `ConfigError` if that fails."""
-    format = 1 if cluster.has_all_keys and not cluster.removed else FORMAT
+    format = 1 if cluster.has_all_keys and not cluster.removed else 2
+    if cluster.safe_defaults is not msgspec.UNSET:
+        format = FORMAT
     cluster = replace(cluster, format=format, revision=cluster.revision + 1)
     encoded = msgspec.json.encode(replace(cluster, checksum=_checksum(cluster)))
     try:
@@ -216,7 +223,7 @@ def read_cluster_file(path: Path) -> ClusterFile:
             f"cannot read the cluster file {path}: {error.strerror}{advice}"
         ) from error
     try:
-        if (found := msgspec.json.decode(data, type=_Header).format) in (1, FORMAT):
+        if (found := msgspec.json.decode(data, type=_Header).format) in range(1, FORMAT + 1):
             return validate(msgspec.json.decode(data, type=ClusterFile))
     except (msgspec.DecodeError, ValueError, ConfigError, RecursionError) as error:
         raise ConfigError(

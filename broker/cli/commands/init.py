@@ -86,12 +86,9 @@ def init(
     echo(_next_steps(file, cluster, added, removed, mode), err=True)
     echo("\nUse this secret URL, in quotes, as Celery's broker and result backend:\n", err=True)
     click.echo(cluster.application_url())
-    echo(
-        "\nWith safe_defaults=1, the task of a crashed worker runs again, so tasks must be "
-        "idempotent.\nClients before 0.4.0 need a URL with ?ca=FILE: see `raftmq manual "
-        "urls`.",
-        err=True,
-    )
+    if mode == "recover":  # the nodes have no record of it
+        echo("\nIf your application's URL has safe_defaults=1, add it to this one.", err=True)
+    echo("\nClients before 0.4.0 need a URL with ?ca=FILE: see `raftmq manual urls`.", err=True)
 
 
 def _without(nodes: tuple[NodeEntry, ...], others: tuple[NodeEntry, ...]) -> tuple[NodeEntry, ...]:

@@ -29,13 +29,18 @@ REVISION_LEAD: Final = 1000
 """Other machines may have been installed from a later copy of the lost file than this one."""
 
 
-def recover_cluster() -> ClusterFile:
+def recover_cluster(root: Path = Path("/")) -> ClusterFile:
     """Return the cluster as this machine and its node know it. Raise `ConfigError`."""
     if not is_root():
         raise ConfigError("--recover reads the node's secrets, so run it as root on a node")
-    if (record := read_record(Path("/"))) is None:
+    if (record := read_record(root)) is None:
         raise ConfigError("run --recover on a machine that `raftmq install` has set up")
-    installed = Changes(Path("/"), record)
+    installed = Changes(root, record)
+    if len((installed.read(layout.CLUSTER_SECRET) or "").strip().splitlines()) > 1:
+        raise ConfigError(
+            f"/{layout.CLUSTER_SECRET} has several secrets: finish replacing the old one first, as "
+            "in `raftmq manual security#replace-the-cluster-secret`"
+        )
     settings = installed.read_settings(layout.SETTINGS)
     own, *_ = http_addresses(settings)
     nodes: list[NodeEntry] = []
@@ -60,15 +65,11 @@ def recover_cluster() -> ClusterFile:
                 admin_password=first_line(layout.ADMIN_PASSWORD),
                 app_password=first_line(layout.APP_PASSWORD),
                 cas=(*without_keys(installed.read(layout.CA) or ""), create_ca()),
+                safe_defaults=False,
             )
         )
     except ValueError as error:
         raise ConfigError(f"the files in /{layout.DIRECTORY} are unusable: {error}") from error
-    if len((installed.read(layout.CLUSTER_SECRET) or "").strip().splitlines()) > 1:
-        raise ConfigError(
-            f"/{layout.CLUSTER_SECRET} has several secrets: finish replacing the old one first, as "
-            "in `raftmq manual security#replace-the-cluster-secret`"
-        )
     check_passwords(f"https://{own}", TRUST, cluster.admin_password, cluster.app_password)
     return with_nodes(cluster, nodes, removed)
 

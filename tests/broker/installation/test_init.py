@@ -6,6 +6,7 @@ from urllib.parse import urlsplit
 
 import click
 import pytest
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from broker.client.session.url import parse_url
@@ -25,10 +26,9 @@ def test_init_writes_private_file_and_prints_only_the_url(tmp_path):
     cluster = read_cluster_file(file)
     assert file.stat().st_mode & 0o777 == 0o600
     assert (address.user, address.password) == ("app", cluster.app_password)
-    assert address.tls and address.safe_defaults and address.ca_data
+    assert address.tls and not address.safe_defaults and address.ca_data
     assert (urlsplit(done.stdout).hostname, urlsplit(done.stdout).port) == (",".join(HOSTS), None)
-    assert not parse_url(done.stdout.partition("&")[0]).ca_data  # an unquoted URL must not work
-    assert "idempotent" in done.stderr and cluster.admin_password not in done.stderr
+    assert cluster.admin_password not in done.stderr
     assert raftmq("init", "--show-url", cwd=tmp_path).stdout == done.stdout
 
 
@@ -83,7 +83,7 @@ def test_removing_a_node_prints_the_remaining_commands_and_forbids_founding(tmp_
     ]
     cluster = read_cluster_file(tmp_path / "raftmq.cluster")
     assert [node.id for node in cluster.nodes] == ["n1", "n3"] and cluster.has_grown
-    assert (cluster.format, cluster.revision) == (2, before.revision + 1)
+    assert (cluster.format, cluster.revision) == (3, before.revision + 1)
 
 
 def test_only_the_same_host_gets_the_id_of_a_removed_node(tmp_path):
@@ -92,7 +92,7 @@ def test_only_the_same_host_gets_the_id_of_a_removed_node(tmp_path):
     assert init(tmp_path, "--add", "127.0.0.9").nodes[-1].id == "n4"
     cluster = init(tmp_path, "--add", HOSTS[2], HOSTS[0])
     assert [node.id for node in cluster.nodes] == ["n2", "n4", "n3", "n1"]
-    assert cluster.format == 1 and "removed" not in (tmp_path / "raftmq.cluster").read_text()
+    assert "removed" not in (tmp_path / "raftmq.cluster").read_text()
 
 
 def test_node_is_added_last_while_the_file_has_two_cas(tmp_path):
@@ -106,6 +106,7 @@ def test_node_is_added_last_while_the_file_has_two_cas(tmp_path):
 
 def test_file_has_format_2_while_a_ca_lacks_its_key(tmp_path):
     cluster, file = init(tmp_path, *HOSTS), tmp_path / "raftmq.cluster"
+    cluster = replace(cluster, safe_defaults=UNSET)  # as from 0.5.0
     lost = without_keys(cluster.cas[0].certificate)
     write_cluster_file(file, replace(cluster, cas=tuple(lost)))
     with pytest.raises(ConfigError, match="the key of the last"):
@@ -116,7 +117,8 @@ def test_file_has_format_2_while_a_ca_lacks_its_key(tmp_path):
     assert recovered.shared_files()["ca.crt"].startswith(cluster.shared_files()["ca.crt"])
     with pytest.raises(ConfigError, match="add --new-ca"):
         select_ca(recovered, new=False)
-    assert init(tmp_path, "--remove-old-ca").format == 1
+    rotated = init(tmp_path, "--remove-old-ca")
+    assert rotated.format == 1 and parse_url(rotated.application_url()).safe_defaults
 
 
 def test_init_rejects_unknown_host(tmp_path, monkeypatch):
@@ -175,7 +177,7 @@ def test_format_1_is_read_with_its_checksum_or_after_an_edit(tmp_path):
     del values["checksum"]
     assert read(nodes=[{"id": "n1", "host": "b"}]).nodes[0].address == "b:7650"
     for changes, error in (
-        ({"format": 3}, "upgrade RaftMQ"),
+        ({"format": 4}, "upgrade RaftMQ"),
         ({"name": "a\nRAFTMQ_PORT=1"}, "not a valid name"),
         ({"app_password": "short"}, "at least 8"),
         ({"cas": [{"certificate": ca.certificate, "key": create_ca().key}]}, "does not match"),
