@@ -132,7 +132,7 @@ PYTEST := -m pytest -q $(if $(CI),--durations=10)
 AT_ONCE ?= auto
 PARALLEL := -n $(AT_ONCE) --dist loadfile --no-loadscope-reorder
 # Stops a run that hangs despite the per-test timeout. macOS lacks the program.
-TEST_LIMIT ?= 60m
+TEST_LIMIT ?= 75m
 LIMITED = $(if $(shell command -v timeout),timeout --foreground --kill-after=30s $(TEST_LIMIT))
 
 # $(call suite,NAME) runs a suite of tests/support/suites.py. Tests that depend on
@@ -235,8 +235,8 @@ evidence: $(DEV_TOOLS)
 BENCHMARKS := async-tasks backlog backup busy-worker cache capacity catch-up chords churn crowd \
 	deep-queue depth failover fleet free-pages full-disks history keys locks low-priority memory \
 	memory-limit outbox overload paused-tasks price production-load rebuild report results \
-	revocations scale schedule schedule-checks shapes size slow-disk steps store stored-schedules \
-	task-list versions wakeups workers write-thread
+	revocations scale schedule schedule-checks shapes size slow-disk starts steps store \
+	stored-schedules task-list versions wakeups workers write-thread
 BENCH := $(BIN)/python -m tests.bench
 
 # A benchmark is the module of that name in tests/bench, unless bench.NAME gives its command.

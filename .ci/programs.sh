@@ -19,6 +19,7 @@ missing_packages() {
     command -v redis-server >/dev/null || echo redis-server
     command -v rabbitmq-server >/dev/null || echo rabbitmq-server
     command -v pgbouncer >/dev/null || echo pgbouncer
+    command -v memcached >/dev/null || echo memcached
     command -v "${CHROMIUM:-chromium}" >/dev/null || echo chromium
     command -v initdb >/dev/null || compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null ||
         echo postgresql

@@ -332,7 +332,7 @@ groups:
           runbook: docs/operations/capacity.md#connections
 
       - alert: RaftMQQueueWaits
-        expr: max by (job, vhost, queue) (raftmq_queue_oldest_message_age_seconds{queue!="celery.failed", queue!="celery.unroutable"}) > 3600
+        expr: max by (job, vhost, queue) (raftmq_queue_oldest_message_age_seconds{queue!="celery.failed", queue!="celery.lost", queue!="celery.unroutable"}) > 3600
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -341,7 +341,7 @@ groups:
           runbook: docs/operations/runbook.md#a-queue-is-growing
 
       - alert: RaftMQQueueWithoutConsumers
-        expr: max by (job, vhost, queue) (raftmq_queue_messages{state="ready", queue!="celery.failed", queue!="celery.unroutable"}) > 0 and max by (job, vhost, queue) (raftmq_queue_consumers) == 0
+        expr: max by (job, vhost, queue) (raftmq_queue_messages{state="ready", queue!="celery.failed", queue!="celery.lost", queue!="celery.unroutable"}) > 0 and max by (job, vhost, queue) (raftmq_queue_consumers) == 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -383,6 +383,14 @@ groups:
           summary: Failed tasks are accumulating in queue {{ $labels.queue }}, which has no limit.
           advice: Run `raftmq task retry`, which unlike a redrive skips tasks that have since succeeded. Purge the rest, or let them expire with a `message-ttl` policy.
           runbook: docs/guides/reliable-tasks.md#keep-failed-tasks
+
+      - alert: RaftMQLostTasksKept
+        expr: max by (job, vhost, queue) (raftmq_queue_messages{state="ready", queue="celery.lost"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Tasks that were lost with their process or worker are waiting in queue {{ $labels.queue }}.
+          advice: Run `raftmq task retry --state lost` or `raftmq task dismiss --lost`, with the tasks' virtual host in the URL.
+          runbook: docs/operations/runbook.md#tasks-were-lost
 
       - alert: RaftMQTasksUnroutable
         expr: max by (job, vhost, queue) (raftmq_queue_messages{state="ready", queue="celery.unroutable"}) > 0

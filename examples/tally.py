@@ -19,15 +19,12 @@ from pathlib import Path
 
 from celery import Celery
 
-from raftmq import safe_defaults
-
 FILE = Path(os.environ.get("TALLY_FILE", "/tmp/raftmq-tally"))
 POLL_S = 0.2
 
 URL = os.environ.get("RAFTMQ_URL", "raftmq://127.0.0.1:7650//")
 
 app = Celery("tally", broker=URL, backend=URL)
-safe_defaults(app)
 
 
 @app.task(name="tally.mark")

@@ -3,7 +3,7 @@
 Celery imports the package automatically (see `kombu_transport.register`). It exports these helpers
 for Celery applications:
 
-    safe_defaults(app)       apply settings that prevent task loss when a worker crashes
+    safe_defaults(app)       turn on late acknowledgment, so that a crashed task runs again
     report_worker(app, ...)  configure worker status reports and a readiness file
     publish_together()       batch `delay()` calls and wait for their confirms only once
     task_state(app, id)      look up a task's state in the result backend and the broker

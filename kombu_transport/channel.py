@@ -26,6 +26,7 @@ from kombu.exceptions import OperationalError
 from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
 
 from broker.client import Client, Consumer, Delivery, Outcome
+from broker.client.queues.start_marks import StartMark
 from broker.errors import Code, NoRoute, RaftMQError, Unavailable
 from broker.protocol import Content
 from broker.wire.plain_values import plain
@@ -37,6 +38,7 @@ from kombu_transport.errors import BrokerRefused, BrokerUnavailable, refusal, tr
 from kombu_transport.message import Message, encode_message, to_content
 from kombu_transport.publishing.loop_hint import count_single_publish
 from kombu_transport.publishing.missing_queues import MissingQueues, needs_queue
+from kombu_transport.publishing.removals import report_revocation, reporting_purge
 from kombu_transport.publishing.revocation import is_control, revoked_tasks
 from kombu_transport.publishing.stream import BLOCK, PublishPipeline
 from kombu_transport.publishing.task_call import SentMessage, TaskCall, current_call
@@ -258,13 +260,15 @@ class Channel(StdChannel):
         if not ids:
             return
         try:
-            self._broker.revoke_tasks(ids, timeout=REVOKE_TIMEOUT_S)
+            revoked = self._broker.revoke_tasks(ids, timeout=REVOKE_TIMEOUT_S)
         except RaftMQError as error:
             tasks = f"task {ids[0]}" if len(ids) == 1 else f"{len(ids)} tasks"
             text = f"revoked {tasks} on the workers, but could not remove the queued messages"
             if isinstance(error, Unavailable):
                 raise OperationalError(f"{text}; retry the revocation: {error}") from error
             logger.error("%s: %s", text, error)
+        else:
+            report_revocation(self._broker, revoked.removed)
 
     def _handle_return(
         self, error: RaftMQError, exchange: str, routing_key: str, message: Content | str | bytes
@@ -460,7 +464,8 @@ class Channel(StdChannel):
 
         Raises channel error 404 if the queue does not exist.
         """
-        purged: int = self._call_broker(self._broker.purge_queue, queue)
+        with reporting_purge(self._broker, queue):
+            purged: int = self._call_broker(self._broker.purge_queue, queue)
         return purged
 
     # --- consuming ------------------------------------------------------------------------
@@ -519,11 +524,6 @@ class Channel(StdChannel):
         if no_ack:
             self.no_ack_consumers.add(tag)
         return tag
-
-    def queue_of(self, consumer_tag: str) -> str:
-        """Return the name of a consumer's queue, or "" if the consumer tag is unknown."""
-        consumer = self._consumers.get(consumer_tag)
-        return "" if consumer is None else consumer.queue
 
     def _receiver(
         self, consumer_tag: str, no_ack: bool, callback: Callable[[Message], Any]
@@ -649,6 +649,11 @@ class Channel(StdChannel):
         del self._unsettled[delivery_tag]
         return delivery
 
+    def mark_start(self, delivery_tag: int, mark: StartMark) -> None:
+        """Request a start mark, after which the delivery is settled with `end`."""
+        self._unsettled.pop(delivery_tag, None)
+        self._channel._mark_start(mark)
+
     def end(self, delivery: Delivery, outcome: Outcome = Outcome.ENDED) -> None:
         """Report the outcome of a delivery that was returned by `begin`.
 
@@ -657,12 +662,11 @@ class Channel(StdChannel):
         with contextlib.suppress(RaftMQError):
             self._channel.end(delivery, outcome)
 
-    def start(self, delivery_tag: int) -> None:
-        """Report that processing of an unacknowledged message has started, for rate limiting."""
-        if (delivery := self._unsettled.get(delivery_tag)) is not None:
-            # After an error, the message counts toward the rate limit until the session ends.
-            with contextlib.suppress(RaftMQError):
-                self._channel.start(delivery)
+    def start(self, delivery: Delivery) -> None:
+        """Report that processing of a message has started, for rate limiting."""
+        # After an error, the message counts toward the rate limit until the session ends.
+        with contextlib.suppress(RaftMQError):
+            self._channel.start(delivery)
 
     def hold(self, delivery_tag: int, begun: Delivery | None, seconds: float) -> None:
         """Requeue a message at its original position and put its fairness key on hold.

@@ -42,6 +42,7 @@ TRACKING: Final = Feature(
     patches=(
         "app:amqp.Consumer",
         "consumer:update_strategies",
+        "consumer:on_task_request",
         "consumer:pool.apply_async",
         "consumer:on_decode_error",
     ),
@@ -56,6 +57,7 @@ TRACKING: Final = Feature(
         "celery._state:get_current_worker_task",
         "kombu.messaging:Consumer._receive_callback",
     ),
+    unchecked=("consumer:_maximum_prefetch_restored",),
 )
 SAFE_DEPLOYS: Final = Feature(
     "safe deploys",
@@ -89,7 +91,7 @@ LATE_SUBSCRIPTION: Final = Feature(
 )
 SAFE_OPTION: Final = Feature(
     "safe_defaults in URLs",
-    "`safe_defaults=1` changes no Celery setting, so a worker's crash can lose tasks.",
+    "`safe_defaults=1` changes no Celery setting, so tasks are acknowledged early.",
     patches=("celery.app.utils:Settings.__getitem__",),
     names=("celery.utils.collections:ConfigurationView()._keys",),
 )
@@ -256,11 +258,28 @@ FEATURES: Final = (
         patches=("celery.canvas:chord.link_error",),
     ),
     Feature(
+        "repair of chords whose body is a group",
+        "Retrying the failed parts of such a chord does not run its body.",
+        patches=(f"{_BACKEND}._handle_group_chord_error",),
+    ),
+    Feature(
         "chords with Redis as result backend",
         "A chord may never run its body after a part has crashed.",
         patches=("celery.backends.redis:RedisBackend.on_chord_part_return",),
         names=("celery.backends.redis:RedisBackend._chord_zset",),
+        unchecked=("celery.backends.redis:RedisBackend._chord_cleanup_script",),
         module="celery.backends.redis",
+    ),
+    Feature(
+        "chords with Memcached or DynamoDB as result backend",
+        "A chord may call its errbacks after a part has crashed.",
+        patches=("celery.backends.base:BaseKeyValueStoreBackend.on_chord_part_return",),
+    ),
+    Feature(
+        "chords with GCS as result backend",
+        "A chord may call its errbacks after a part has crashed.",
+        patches=("celery.backends.gcs:GCSBackend.on_chord_part_return",),
+        module="celery.backends.gcs",
     ),
     Feature(
         "reliable replacements",
@@ -334,15 +353,30 @@ FEATURES: Final = (
         module=_PREFORK,
     ),
     Feature(
-        "warm shutdown of the prefork pool",
-        "A warm shutdown may run a task twice, and take 30 s longer.",
+        "warm shutdown and reconnection of the prefork pool",
+        "A warm shutdown may run a task twice, and a reconnection may remove its time limit.",
         patches=("consumer:pool.flush",),
         names=(
             "billiard.pool:Pool()._cache",
-            "billiard.pool:ApplyResult._write_to",
             "billiard.pool:ApplyResult()._accepted",
             "billiard.pool:ApplyResult()._time_accepted",
+            "billiard.pool:ApplyResult()._cache",
+            "billiard.pool:ApplyResult()._job",
         ),
+        module=_PREFORK,
+    ),
+    Feature(
+        "crashes of pool processes during a reconnection",
+        "The worker may exit if it reconnects just after one of its processes has died.",
+        patches=(f"{_PREFORK}:AsynPool._track_child_process",),
+        unchecked=(f"{_PREFORK}:AsynPool()._sentinel_poll",),
+        module=_PREFORK,
+    ),
+    Feature(
+        "locks of killed pool processes",
+        "The worker may hang if a hard time limit expires just after a task has ended.",
+        patches=("billiard.pool:Pool._create_worker_process",),
+        names=("billiard.pool:Pool()._on_ready_counters",),
         module=_PREFORK,
     ),
     Feature(
@@ -359,11 +393,22 @@ FEATURES: Final = (
         module=_PREFORK,
     ),
     Feature(
-        "results during a shutdown",
-        "A result that is half read at shutdown is lost, and delays the exit by 30 s.",
+        "results during a reconnection",
+        "A task whose result is half read when the worker reconnects never ends.",
         patches=(f"{_PREFORK}:ResultHandler._recv_message",),
         module=_PREFORK,
-        before=(5, 7),
+    ),
+    Feature(
+        "last messages of the prefork pool",
+        "A shutdown may hang, or report a task that has not started as lost.",
+        patches=(f"{_PREFORK}:ResultHandler._flush_outqueue", f"{_PREFORK}:AsynPool.join"),
+        names=(
+            f"{_PREFORK}:ResultHandler._finish_partial_read",
+            f"{_PREFORK}:ResultHandler._hub",
+            "billiard.pool:ApplyResult._write_to",
+            "billiard.pool:ApplyResult()._accept_callback",
+        ),
+        module=_PREFORK,
     ),
     Feature(
         "cold shutdown of the solo pool",
@@ -377,8 +422,16 @@ FEATURES: Final = (
     ),
     Feature(
         "interruption by a soft shutdown",
-        "A soft shutdown kills resumable tasks instead of interrupting them.",
-        patches=("celery.worker.worker:WorkController.wait_for_soft_shutdown",),
+        "A soft shutdown kills resumable tasks, and may repeat tasks that end in time.",
+        patches=(
+            "celery.worker.worker:WorkController.wait_for_soft_shutdown",
+            "celery.worker.worker:sleep",
+        ),
+        names=(
+            "celery.concurrency.prefork:_run_ready_callbacks",
+            "kombu.asynchronous.hub:Hub()._ready_lock",
+            "billiard.pool:Pool()._result_handler",
+        ),
     ),
     Feature(
         "interruption by a restart",

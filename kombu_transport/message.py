@@ -29,7 +29,11 @@ from broker.wire.unique import UNIQUE
 from kombu_transport.envelope import envelope_options, envelope_priority
 from kombu_transport.errors import BrokerUnavailable, Unsendable
 from kombu_transport.publishing.fairness_key import with_key
-from kombu_transport.publishing.header_types import TYPES, describe_types, restore_types
+from kombu_transport.publishing.header_types import (
+    TYPES,
+    describe_header_types,
+    restore_header_types,
+)
 from kombu_transport.publishing.header_values import ESCAPED, encodable_headers, restore_headers
 from kombu_transport.publishing.hidden_arguments import CHORD_UNLOCK, without_chord_arguments
 from kombu_transport.publishing.revocation import mark_revoked_in_worker
@@ -102,7 +106,7 @@ class Message(KombuMessage):
             restore_headers(headers, properties.pop(ESCAPED))
         if TYPES in properties:
             try:
-                restore_types(headers, properties.pop(TYPES))
+                restore_header_types(headers, properties.pop(TYPES))
             except Exception:  # noqa: BLE001  Kombu passes any error to `on_decode_error`
                 self.errors = [sys.exc_info()]
         if "task" in headers and "id" in headers:
@@ -274,7 +278,7 @@ def encode_message(
     headers = with_scope(with_key(properties, message.headers))
     if headers.get("task") == CHORD_UNLOCK:
         headers = without_chord_arguments(headers)
-    headers, types = describe_types(headers)
+    headers, types = describe_header_types(headers)
     if types:
         properties = {**properties, TYPES: types}
     is_json = properties.get("content_type") == "application/json"

@@ -434,8 +434,11 @@ def purge(
 ) -> None:
     """Remove all waiting messages with a given task name.
 
-    Exits with 1 if one of them is delivered before it can be removed.
+    Exits with 1 if one of them is delivered before it can be removed, or if the cluster is full and
+    may discard them before a worker finalizes them.
     """
+    from broker.client.queues.removals import RemovalCheck, unfinalized_lines
+
     found: dict[str, list[int]] = {}
     for queue in _queues(client, queues):
         for state in dict.fromkeys(states):
@@ -445,18 +448,22 @@ def purge(
     asks = total and not (dry_run or force)
     if asks and not click.confirm(f"Remove {total} messages for task {task}?", err=True):
         raise click.ClickException("nothing was changed")
+    check = RemovalCheck(client) if total and not dry_run else None
     removed = {} if dry_run else {q: client.remove_messages(q, ids) for q, ids in found.items()}
     missed = 0 if dry_run else total - sum(removed.values())
+    unfinalized = check.unfinalized(found) if check else 0
     if as_json:
         counts = {name: len(ids) for name, ids in found.items()}
         shown = {"task": task, "found": counts, "removed": removed, "dry_run": dry_run}
-        _print_json(shown | ({"incomplete": True} if missed else {}))
+        shown |= {"unfinalized": unfinalized} if unfinalized else {}
+        _print_json(shown | ({"incomplete": True} if missed or unfinalized else {}))
     elif dry_run:
         click.echo(f"{total} messages for task {task} would be removed")
     else:
         click.echo(f"{sum(removed.values())} messages for task {task} removed")
-    if missed:
-        raise click.ClickException(f"{missed} more were delivered or removed in the meantime")
+    undone = [f"{missed} more were delivered or removed in the meantime"] if missed else []
+    if undone := undone + unfinalized_lines(unfinalized):
+        raise click.ClickException("\n".join(undone))
 
 
 _command(name="import-schedules")(import_schedules)

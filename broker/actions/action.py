@@ -126,6 +126,7 @@ class Action(ActionDefinition, kw_only=True):
     asks_scripts: ClassVar[bool] = True  #: if false, --yes is not required without a terminal
     is_secret: ClassVar[bool] = False  #: the request body must not be sent unencrypted
     body_name: ClassVar[str] = ""  #: OpenAPI name of the request body; "" uses the class name
+    filter_fields: ClassVar[tuple[str, ...]] = ()  #: an empty value would match everything
 
     def plan(self, client: Client) -> Plan | None:
         """Preview the action without changing anything, or return None if it has no dry run."""

@@ -35,6 +35,8 @@ class KeyPurgeView(msgspec.Struct, kw_only=True):
     next: tuple[int, int] | None = None
     """Cursor to pass as `after` to continue, or null if there are no more messages."""
     dry_run: bool
+    unfinalized: int = 0  #: removed tasks that the full cluster may discard, which stay PENDING
+    incomplete: bool = False  #: `unfinalized` is not 0
 
 
 class PurgeKey(Action):
@@ -67,6 +69,9 @@ class PurgeKey(Action):
             raise ConfigError(f"key {fault}")
 
     def _purge(self, client: Client, *, dry_run: bool, within: float | None) -> KeyPurgeView:
+        from broker.client.queues.removals import RemovalCheck
+
+        check = None if dry_run else RemovalCheck(client)
         total, started = KeyPurgeView(dry_run=dry_run), time.monotonic()
         for step in client.purge_key_steps(self.name, self.key, after=self.after, dry_run=dry_run):
             total.ready += step.ready
@@ -77,6 +82,8 @@ class PurgeKey(Action):
             if within is not None and time.monotonic() - started >= within:
                 break
         total.done = 0 if dry_run else total.matched
+        total.unfinalized = check.unfinalized([self.name]) if check and total.done else 0
+        total.incomplete = bool(total.unfinalized)
         return total
 
     def plan(self, client: Client) -> Plan:
@@ -93,7 +100,10 @@ class PurgeKey(Action):
         return self._purge(client, dry_run=False, within=None)
 
     def report(self, client: Client, answer: KeyPurgeView) -> Report:
-        return Report(f"removed {self._amounts_text(answer)}", msgspec.to_builtins(answer))
+        from broker.client.queues.removals import unfinalized_lines
+
+        lines = f"removed {self._amounts_text(answer)}", *unfinalized_lines(answer.unfinalized)
+        return Report("\n".join(lines), msgspec.to_builtins(answer), answer.incomplete)
 
     def _amounts_text(self, seen: KeyPurgeView) -> str:
         counts = {"ready": seen.ready, "scheduled": seen.scheduled, "set aside": seen.set_aside}

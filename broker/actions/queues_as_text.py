@@ -6,7 +6,7 @@ import msgspec
 
 from broker.actions.shell_words import command_line
 from broker.tables import fields, kind_text
-from broker.wire.queues import FAILED_TASKS, OPERATOR_QUEUES
+from broker.wire.queues import FAILED_TASKS, LOST_OUTCOME, LOST_TASKS, OPERATOR_QUEUES
 from broker.wire.set_aside import WAIT_TEXTS
 from broker.wire.status import QueueStatus, age_text, count_text, printable
 
@@ -100,7 +100,12 @@ def _hints(seen: QueueStatus) -> list[str]:
         hints.append("To resume delivery in all queues, run `raftmq cluster resume`.")
     elif seen.is_paused:
         hints.append(f"To resume delivery, run {command('resume')}.")
-    if seen.ready and seen.name in OPERATOR_QUEUES:
+    if seen.ready and seen.name == LOST_TASKS:
+        hints.append(
+            f"{LOST_OUTCOME} Run `raftmq task retry --state lost` to run these tasks again, or "
+            "`raftmq task dismiss --lost`."
+        )
+    elif seen.ready and seen.name in OPERATOR_QUEUES:
         hints.append(f"To run these tasks once the cause is fixed, run {command('redrive')}.")
         if seen.name == FAILED_TASKS:
             hints.append(

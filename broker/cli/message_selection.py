@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from broker.actions.action import Report
 from broker.actions.messages_as_text import not_found_text
-from broker.actions.queues import queue_status
 from broker.actions.tasks.pauses import set_aside_hint
 from broker.actions.tasks.retry_as_text import ERRBACKS_HINT, effect_lines
 from broker.cli.action_commands import print_report
@@ -19,8 +18,7 @@ from broker.cli.confirmation import confirm
 from broker.cli.connection import connected, options, per_second, seconds
 from broker.cli.progress import ProgressLine
 from broker.cli.terminal import echo
-from broker.errors import AccessRefused
-from broker.wire.queues import LIMIT_MAX, STATES
+from broker.wire.queues import LIMIT_MAX, LOST_TASKS, STATES
 from broker.wire.retry_effects import SKIP_ERRBACKS
 from broker.wire.status import count_text, printable
 
@@ -129,8 +127,8 @@ def change_messages(
         verb: The name of the change, such as "move".
         states: Several states to select instead of the single `state`.
     """
-    from broker.client.queues import selection as sel
-    from broker.client.tasks.redrive_effects import ObservedAction
+    from broker.client.queues.removals import RemovalCheck, unfinalized_lines
+    from broker.client.tasks.redrive_effects import observe_change
 
     ids = tuple(dict.fromkeys(str(int(id)) if id.isdecimal() else id for id in ids))
     chosen = selection(queue, states[0] if states else state, task, older_than, ids)
@@ -140,18 +138,20 @@ def change_messages(
     with connected(url) as client:
 
         def observed(*, dry_run: bool) -> ObservedAction:
-            change = sel.action_of(client, queue, verb, target, dry_run=dry_run)
-            return ObservedAction(client, verb, change, skip_errbacks=skip_errbacks)
+            return observe_change(
+                client, queue, verb, target, dry_run=dry_run, skip_errbacks=skip_errbacks
+            )
 
         def finish(
-            outcome: ActionResult, action: ObservedAction, found: set[str], *, is_full: bool = False
+            outcome: ActionResult, action: ObservedAction, found: set[str], unfinalized: int = 0
         ) -> None:
             if not outcome.matched:
                 suggest_task_names(client, chosen)
             missing = [id for id in ids if id not in found]
             report = _report(outcome, action, verb, missing, dry_run=dry_run)
-            if is_full and outcome.done:
-                report = _with_unfinalized(report, queue_status(client, queue).unfinalized)
+            if unfinalized:
+                text = "\n".join((report.text, *unfinalized_lines(unfinalized)))
+                report = Report(text, {**report.shown, "unfinalized": unfinalized}, True)
             print_report(report, as_json)
 
         if dry_run or not yes:
@@ -168,30 +168,12 @@ def change_messages(
             for line in _details(counted, preview):
                 echo(line, err=True)
             confirm(f"{verb.capitalize()} {what}?", yes=False)
+            if queue == LOST_TASKS and not is_cut:  # spare the tasks that were lost meanwhile
+                chosen = [each._replace(through=preview.through) for each in chosen]
         action = observed(dry_run=False)
-        is_full = verb == "remove" and _is_out_of_space(client)
+        check = RemovalCheck(client) if verb == "remove" else None
         outcome, found = _apply_to_all(client, chosen, action, ids, rate=pace)
-        finish(outcome, action, found, is_full=is_full)
-
-
-def _is_out_of_space(client: Client) -> bool:
-    """Return whether the cluster rejects new messages, or False if the role may not see that."""
-    try:
-        return bool(client.inspect("status")["signs"]["no_room"])
-    except AccessRefused:
-        return False
-
-
-def _with_unfinalized(report: Report, count: int) -> Report:
-    """Add the removed tasks that a full cluster may discard before a worker finalizes them."""
-    if not count:
-        return report
-    line = (
-        f"not finalized yet: {count_text(count, 'task')}. The cluster is full, so it may discard "
-        "them, which leaves them PENDING without calling their errbacks. "
-        "Start a worker for the queue"
-    )
-    return Report(f"{report.text}\n{line}", {**report.shown, "unfinalized": count}, True)
+        finish(outcome, action, found, check.unfinalized([queue]) if check and outcome.done else 0)
 
 
 def suggest_task_names(client: Client, chosen: list[Selection]) -> None:
@@ -303,4 +285,4 @@ def _details(outcome: ActionResult, action: ObservedAction) -> list[str]:
         lines += [*effect_lines(replace(skipped, next_steps={}, warnings=[])), ERRBACKS_HINT]
     if effects := action.effects():
         lines += effect_lines(effects)
-    return lines
+    return lines + action.cautions()

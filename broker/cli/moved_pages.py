@@ -68,6 +68,9 @@ MOVED: Final = {
     "internals/decisions.md#four-wrappers-are-installed-for-any-broker": (
         "internals/decisions.md#a-few-wrappers-are-installed-for-any-broker"
     ),
+    "internals/decisions.md#the-start-mark-waits-for-the-kernel-not-for-a-commit": (
+        "internals/decisions.md#a-task-starts-after-its-mark-is-committed"
+    ),
     "internals/decisions.md#unsecured-clusters-keep-working": (
         "internals/decisions.md#a-node-on-a-network-requires-security"
     ),

@@ -4,6 +4,7 @@
     celery-beat:entries:<name>   `Description` of an application's entries
     celery-beat:name:<number>    the name of an application
     celery-beat:names            counter with the last number assigned
+    celery-beat:rejected:<hash>  marks a standby's `beat_schedule` that has differed for too long
 
 The store cannot list its keys, so each application registers its name under a sequential number.
 The active scheduler holds the lock `<name>` in the domain `celery-beat`.
@@ -159,6 +160,7 @@ class Description(msgspec.Struct, frozen=True):
     timezone: str = ""  #: IANA name of Celery's time zone, or "" if it is unknown
     #: CRC-32 of the names of the application's tasks, or None from a scheduler of 0.5.0
     task_hashes: tuple[int, ...] | None = None
+    call_hashes: tuple[int, ...] = ()  #: CRC-32 of each entry's arguments and options, from 0.6.0
 
 
 def run_task_id(name: str, entry: str, run_id: str) -> str:

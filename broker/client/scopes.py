@@ -11,11 +11,13 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from contextvars import ContextVar
 from importlib import import_module
+from pkgutil import resolve_name
 from typing import Any, Final
 from urllib.parse import quote
 
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import ConfigError
+from broker.task_model.tenants import SCOPE
 from broker.wire.plain_values import plain
 
 _SEPARATOR: Final = " scope="
@@ -38,12 +40,15 @@ def has_django_tenants() -> bool:
     return "django_tenants.postgresql_backend.base" in sys.modules
 
 
+def tenant_connection() -> Any:
+    """Return this thread's connection to the tenants' database. Requires `has_django_tenants`."""
+    alias = sys.modules["django_tenants.utils"].get_tenant_database_alias()
+    return sys.modules["django.db"].connections[alias]
+
+
 def selected_tenant() -> Any:
     """Return this thread's tenant, or None if the database does not use django-tenants' backend."""
-    if not has_django_tenants():
-        return None
-    alias = sys.modules["django_tenants.utils"].get_tenant_database_alias()
-    return getattr(sys.modules["django.db"].connections[alias], "tenant", None)
+    return getattr(tenant_connection(), "tenant", None) if has_django_tenants() else None
 
 
 def selected_schema() -> str | None:
@@ -55,6 +60,41 @@ def callers_schema() -> str | None:
     """Return the schema that the calling thread or coroutine works in, or None if it is public."""
     tenant = hidden_tenant()
     return selected_schema() if tenant is None else str(tenant.schema_name)
+
+
+def callers_scope() -> str | None:
+    """Return the caller's tenant, for code that belongs to no Celery application.
+
+    It combines the schema with the `raftmq_scope` of the running task's application, or else of
+    every application that can be Celery's current one, which a web server's threads do not inherit.
+    """
+    schema, state = callers_schema(), sys.modules.get("celery._state")
+    if state is None:
+        return schema
+    task = state.get_current_task()
+    apps = [task.app] if task else [app for app in list(state._apps) if app.set_as_current]
+    scopes = sorted(filter(None, {*map(_configured_scope, apps)} - {schema}))
+    if len(scopes) > (0 if schema else 1):
+        return repr((schema, *scopes))
+    return scopes[0] if scopes else schema
+
+
+def _configured_scope(app: Any) -> str | None:
+    if (function := app.conf.get(SCOPE)) is None:
+        return None
+    scope = plain((resolve_name(function) if isinstance(function, str) else function)())
+    if scope is None and (request := request_with(SCOPE)):
+        scope = request.headers[SCOPE]
+    return None if scope is None else str(scope)
+
+
+def request_with(header: str) -> Any:
+    """Return the request of the innermost running or finalized task with a header, or None."""
+    tasks = getattr(sys.modules.get("celery._state"), "_task_stack", None)  # Celery is optional
+    for task in reversed(tasks.stack) if tasks else ():
+        if header in (task.request.headers or ()):
+            return task.request
+    return None
 
 
 def hidden_tenant() -> Any:

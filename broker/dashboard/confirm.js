@@ -5,7 +5,7 @@
 //                              '--------- error --------'
 
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
-import { request, pollNow, hasRole, pathOf, useLive } from "./live.js";
+import { LONG_MS, request, pollNow, hasRole, pathOf, useLive } from "./live.js";
 import { Dialog, Entry, exact, plural, withCommands } from "./parts.js";
 import { IncludeErrbacks, RetryEffects, sumEffects, withEffects } from "./retry_effects.js";
 
@@ -63,7 +63,7 @@ export function Confirm({ title, button, danger, name, ready = true, total, atOn
       <p role="status">${total ? `${exact(at.done)} of ${exact(total)} done.` : "Working…"}</p>
       ${!atOnce && html`<div class="buttons"><button onClick=${() => (stopped.current = true)}>Stop</button></div>`}
     <//>`;
-  const lines = at.warnings ?? Object.entries(at.skipped).map(([why, count]) => `${exact(count)}: ${why}`);
+  const lines = at.warnings ?? skippedLines(at.skipped);
   return html`<${Dialog} title=${title} close=${() => close(true)}>
     <p>${at.text} ${at.warnings ? "Warnings:" : "Skipped:"}</p>
     <ul>${lines.map((line) => html`<li key=${line}>${withCommands(line)}</li>`)}</ul>
@@ -82,20 +82,28 @@ const CHANGES = {
   parked: [["requeue", "Retry %", "requeued"], ["move", "Move %", "moved"], ["delete", "Delete %", "deleted"]],
 };
 
+/** In `celery.lost`, a redrive is a retry, and a deletion has no further effect. */
+export const [RETRY_LOST, DISMISS_LOST] = [["redrive", "Retry %", "retried"], ["delete", "Dismiss %", "dismissed"]];
+export const LOST_OUTCOME = "A lost task may have finished, run partly, or never started.";
+
 export const phrase = (button, what) => button.replace(" %", what && ` ${what}`);
 
 export const isUnroutable = (queue) => queue.name === "celery.unroutable";
+export const isLost = (queue) => queue.name === "celery.lost";
+
+/** Return whether a queue keeps tasks for an operator, and so needs no consumer. */
+export const isForOperators = (queue) => isUnroutable(queue) || isLost(queue) || queue.name === "celery.failed";
 
 /** Return the actions for a state. came_back: whether there are dead letters to redrive. */
-export const changesOf = (state, came_back) =>
-  (CHANGES[state] ?? []).filter(([verb]) => verb !== "redrive" || came_back);
+export const changesOf = (queue, state, came_back) =>
+  isLost(queue) && state === "ready" ? [RETRY_LOST, DISMISS_LOST] : (CHANGES[state] ?? []).filter(([verb]) => verb !== "redrive" || came_back);
 
 /** Action buttons for the selected messages, or for all matching messages if none are selected. */
 export function MessageActions({ queue, state, filter = {}, chosen, one, came_back, done }) {
   const [change, setChange] = useState(null);
   const ids = [...chosen];
   const which = one ? "" : ids.length ? exact(ids.length) : "all";
-  const changes = hasRole(queue.vhost, "app") ? changesOf(state, came_back) : [];
+  const changes = hasRole(queue.vhost, "app") ? changesOf(queue, state, came_back) : [];
   const close = (changed) => {
     setChange(null);
     if (changed) done();
@@ -126,6 +134,8 @@ export function MessageActionDialog({ queue, state, filter, ids, change, note, c
   if (ids.length) wish.ids = ids;
   const isAll = Object.keys(wish).length === 1;
   const path = pathOf(["queues", queue.vhost, queue.name, verb === "delete" && isAll ? "purge" : verb]);
+  const isKept = isLost(queue);
+  const patience = isKept ? { within: LONG_MS } : {}; // a retry searches the history
   // The destination does not affect the count, but the API requires one.
   const target = verb === "move" ? { to: to || queue.name } : {};
 
@@ -133,15 +143,18 @@ export function MessageActionDialog({ queue, state, filter, ids, change, note, c
     let closed = false;
     const countMatches = async () => {
       let [matched, held] = [0, 0];
-      let after, effects;
+      let after, effects, through;
+      const refused = {};
       do {
-        const seen = await request(path, { method: "POST", body: { ...wish, ...target, after, dry_run: true } });
+        const seen = await request(path, { method: "POST", body: { ...wish, ...target, after, dry_run: true }, ...patience });
+        if (seen.through && BigInt(seen.through) > BigInt(through ?? 0)) through = seen.through;
+        for (const [why, times] of Object.entries(isKept ? seen.skipped : {})) refused[why] = (refused[why] ?? 0) + times;
         matched += seen.matched;
         held += seen.skipped_errbacks ?? 0;
         effects = sumEffects([effects, seen.effects, seen.skipped_effects]);
         after = seen.next ?? undefined;
-      } while (after && matched < COUNTED_MAX && !closed);
-      if (!closed) setCounted({ matched, held, effects, more: Boolean(after) });
+      } while (after && (isKept || matched < COUNTED_MAX) && !closed);
+      if (!closed) setCounted({ matched, held, effects, through, refused, more: Boolean(after) });
     };
     countMatches().catch((why) => closed || setFault(why));
     return () => (closed = true);
@@ -156,30 +169,33 @@ export function MessageActionDialog({ queue, state, filter, ids, change, note, c
     return html`<${Dialog} title=${title} close=${() => close(false)}><p class="faint">Counting…</p><//>`;
 
   const { matched, held, more } = counted;
-  const count = matched - (isIncluded ? 0 : held);
-  const which = `${more ? "more than " : ""}${exact(matched)} ${STATES[state]}message${matched === 1 ? "" : "s"}`;
+  const refused = Object.entries(counted.refused).filter(([why]) => !why.includes("errbacks"));
+  const count = matched - (isIncluded ? 0 : held) - refused.reduce((sum, [, times]) => sum + times, 0);
+  const noun = isKept ? "lost task" : "message";
+  const which = isKept ? plural(matched, noun) : `${more ? "more than " : ""}${exact(matched)} ${STATES[state]}message${matched === 1 ? "" : "s"}`;
   const work = async ({ stopped, progress }) => {
     const skipped = {};
     let done = 0;
-    let after, effects;
+    let after, effects, unfinalized;
     do {
-      const body = { ...wish, ...target, after };
+      const body = { ...wish, ...target, after, through: counted.through };
       if (isIncluded) body.skip_errbacks = false;
       if (rate) body.rate = Number(rate);
-      const seen = await request(path, { method: "POST", body });
+      const seen = await request(path, { method: "POST", body, ...patience });
       done += seen.done;
+      unfinalized = seen.unfinalized || unfinalized;
       effects = sumEffects([effects, seen.effects]);
       for (const [why, times] of Object.entries(seen.skipped)) skipped[why] = (skipped[why] ?? 0) + times;
       after = seen.next ?? undefined;
       progress(done);
     } while (after && !stopped());
-    return { text: withEffects(`${plural(done, "message")} ${done === 1 ? "was" : "were"} ${past}.`, effects), skipped };
+    return withUnfinalized({ text: withEffects(`${plural(done, noun)} ${done === 1 ? "was" : "were"} ${past}.`, effects), skipped }, unfinalized);
   };
   return html`<${Confirm}
     title=${`${phrase(button, which)}?`}
     button=${phrase(button, matched === 1 ? "it" : more ? "all" : exact(count))}
     danger=${verb === "delete"}
-    name=${verb === "delete" && isAll ? queue.name : ""}
+    name=${verb === "delete" && isAll && !isKept ? queue.name : ""}
     ready=${(count > 0 || more) && (verb !== "move" || Boolean(to))}
     total=${more ? undefined : count}
     work=${work}
@@ -187,10 +203,12 @@ export function MessageActionDialog({ queue, state, filter, ids, change, note, c
   >
     <p>
       From queue <b><bdi>${queue.name}</bdi></b>${filter.task && html`, task <b><bdi>${filter.task}</bdi></b>`}.
-      ${verb === "redrive" && (isUnroutable(queue) ? " Each task is routed through its exchange again." : " Each message returns to the queue that dead-lettered it.")}
+      ${verb === "redrive" && (isKept ? " Each task runs again in its own queue, with a new ID and the same arguments." : isUnroutable(queue) ? " Each task is routed through its exchange again." : " Each message returns to the queue that dead-lettered it.")}
       ${verb === "requeue" && state === "scheduled" && queue.set_aside?.length > 0 && " Paused tasks, and those that no worker can run, are skipped."}
       ${verb === "delete" && " This cannot be undone."}
     </p>
+    ${isKept && html`<p class="warning note">${LOST_OUTCOME}</p>`}
+    <div>${refused.map(([why, times]) => html`<p key=${why}>Skipped: ${exact(times)}, because ${withCommands(why)}.</p>`)}</div>
     ${note && html`<p class="warning note">${note}</p>`}
     <${RetryEffects} of=${counted.effects} />
     ${more && verb !== "delete" && (state === "parked" || verb === "redrive") && html`<p>This preview covers the first ${exact(matched)}.</p>`}
@@ -242,4 +260,13 @@ export function PauseQueue({ queue, close }) {
   return html`<${Confirm} title=${`${label} this queue?`} button=${`${label} queue`} work=${work} close=${close}>
     <p>A paused queue accepts messages but does not deliver them. Workers finish the tasks they have already received.</p>
   <//>`;
+}
+
+const skippedLines = (skipped = {}) => Object.entries(skipped).map(([why, count]) => `${exact(count)}: ${why}`);
+
+/** Add a warning to the result of `work` if a full cluster may discard `count` removed tasks. */
+export function withUnfinalized(reply, count) {
+  if (!count) return reply;
+  const warning = `Not finalized yet: ${plural(count, "task")}. The cluster is full, so it may discard them, which leaves them PENDING without calling their errbacks. Start a worker for the queue.`;
+  return { text: reply.text, warnings: [warning, ...skippedLines(reply.skipped).map((line) => `Skipped ${line}`)] };
 }

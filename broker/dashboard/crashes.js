@@ -3,7 +3,7 @@
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { CHANGED, LONG_MS, request, pathOf } from "./live.js";
 import { Dialog, Name, exact, plural } from "./parts.js";
-import { Confirm } from "./confirm.js";
+import { Confirm, withUnfinalized } from "./confirm.js";
 
 const RUNS_MAX = 1000; // number of the latest crashes whose calls are revoked
 const RECOUNT_MS = 10_000;
@@ -69,9 +69,9 @@ function RevokeCrashingDialog({ about, close }) {
       <div class="buttons"><button onClick=${close}>Close</button></div>
     <//>`;
   const work = async () => {
-    const { removed, marked } = await revoke({ vhost: about.vhost, task_ids: seen.ids });
+    const { removed, marked, unfinalized } = await revoke({ vhost: about.vhost, task_ids: seen.ids });
     const count = Math.min(removed + marked, seen.count); // a call can have several messages
-    return { text: `${plural(count, "call")} ${count === 1 ? "was" : "were"} revoked.` };
+    return withUnfinalized({ text: `${plural(count, "call")} ${count === 1 ? "was" : "were"} revoked.` }, unfinalized);
   };
   return html`<${Confirm} title=${`Revoke ${plural(seen.count, "call")}?`} button=${`Revoke ${exact(seen.count)}`} danger atOnce work=${work} close=${close}>
     <p>Calls of <b><${Name} of=${about.task} /></b> that have crashed are not redelivered. Its other calls still run, unless you pause the task.</p>

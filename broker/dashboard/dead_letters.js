@@ -18,7 +18,7 @@ export function Dead() {
   for (const group of data?.groups ?? []) alike.set(place(group), (alike.get(place(group)) ?? 0) + 1);
   const buttons = (group) =>
     group.task && hasRole(vhost, "app") && html`<span class="buttons">
-      ${changesOf(group.state, true)
+      ${changesOf({ name: group.queue }, group.state, true)
         .filter(([verb]) => verb !== "move")
         .map((change) => html`<button
           key=${change[0]}
@@ -28,8 +28,8 @@ export function Dead() {
     </span>`;
   // A dead letter does not carry its task's error, which is in the task history.
   const why = ({ reason, queue, task }) => html`<span class="dead-reason">
-    <span title=${reasonText(reason)}>${reason === "rejected" && queue === "celery.failed" ? "failed" : reason}</span>
-    ${reason === "rejected" && task && hasRole(vhost, "app") && html`<a href=${linkTo(["failures"], { vhost, task, since: "all" })}>View errors</a>`}
+    <span title=${reasonText(reason)}>${(reason === "rejected" && queue === "celery.failed") || reason === "oversized" ? "failed" : reason}</span>
+    ${["rejected", "oversized", "lost"].includes(reason) && task && hasRole(vhost, "app") && html`<a href=${linkTo(["failures"], { vhost, task, since: "all" })}>View errors</a>`}
   </span>`;
   const columns = [
     {

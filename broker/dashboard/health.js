@@ -4,6 +4,7 @@ import { html, useEffect, useReducer, useRef, useState } from "./vendor/preact.j
 import { hasRole, link, linkTo } from "./live.js";
 import { exact, plural } from "./parts.js";
 import { FailureButtons, RetryFailuresDialog, RetryOutcomes, causeText, countOf } from "./retry.js";
+import { DISMISS_LOST, MessageActionDialog, RETRY_LOST } from "./confirm.js";
 import { RevokeCrashingButton } from "./crashes.js";
 import { Icon } from "./icons.js";
 import { breakable } from "./line_breaks.js";
@@ -21,6 +22,7 @@ const SHOWN = {
 
 const HUNG = "RaftMQTaskHung";
 const CRASH_LOOP = "RaftMQTaskCrashLoop";
+const KEPT = "RaftMQLostTasksKept";
 const STALLED_CHORD = "RaftMQChordStalled";
 
 const taskIdIn = (path) => decodeURIComponent(path.split("?")[0].split("/")[2]);
@@ -117,6 +119,19 @@ function ClusterFinding({ finding, open, pauseButton }) {
   <//>`;
 }
 
+/** The warning about the tasks in `celery.lost`. */
+function KeptFinding({ finding, open }) {
+  const { vhost, queue: name } = finding.about;
+  const decide = (change) => () => open(MessageActionDialog, { queue: { vhost, name }, state: "ready", filter: {}, ids: [], change });
+  const may = hasRole(vhost, "app");
+  return html`<${Row} tone=${finding.severity} isHeadline href=${linkOf(finding)} text=${textOf(finding)}><span class="buttons">
+    <a class="button" href=${linkOf(finding)}>${may ? "View tasks" : "View queue"}</a>
+    ${may && html`<button class="main" onClick=${decide(RETRY_LOST)}>Retry…</button>`}
+    ${may && html`<button class="danger" onClick=${decide(DISMISS_LOST)}>Dismiss…</button>`}
+    <${MuteButton} finding=${finding} open=${open} />
+  </span><//>`;
+}
+
 /** open(Dialog, props): shows a dialog. */
 function TaskFinding({ finding, hasButtons, open, pauseButton }) {
   const { about, name, severity } = finding;
@@ -188,7 +203,8 @@ export function HealthSummary({ of, mutes, note, isStale, ...summary }) {
     about?.vhost === summary.filters.vhost && html`<${PauseButton} vhost=${about.vhost} task=${about.task} waiting=${waiting} decide=${decidePause} />`;
   const all = useStableFindings(of);
   const ofTasks = all.filter(isOfTasks);
-  const others = all.filter((each) => !isOfTasks(each));
+  const kept = all.filter((each) => each.name === KEPT);
+  const others = all.filter((each) => !isOfTasks(each) && each.name !== KEPT);
   const critical = others.filter((each) => each.severity === "critical").length;
   const hasRuns = summary.numbers?.total.runs > 0;
   const hasMuted = mutes.some((each) => each.findings.length);
@@ -199,7 +215,7 @@ export function HealthSummary({ of, mutes, note, isStale, ...summary }) {
   const allClear = isHealthy ? `${whole} healthy.` : hasMuted ? `${parts} have no unmuted warnings.` : `${parts} are healthy.`;
   const sentence = critical
     ? `${plural(critical, "critical problem")} ${critical === 1 ? "needs" : "need"} immediate attention.`
-    : isStale ? "The cluster's current health is unknown." : !others.length && allClear;
+    : isStale ? "The cluster's current health is unknown." : !others.length && !kept.length && allClear;
   const own = (name) => ofTasks.filter((each) => each.name === name && each.about?.vhost === summary.filters.vhost);
   // A crash loop's warning stands for the failures that it causes, which a retry would only repeat.
   const isCrash = ({ task, error }) => own(CRASH_LOOP).some(({ about }) => about.task === task && about.error === error);
@@ -227,6 +243,7 @@ export function HealthSummary({ of, mutes, note, isStale, ...summary }) {
   const rest = [...taskRows(false), ...clusterRows(false)];
   const rows = [
     ...clusterRows(true),
+    ...kept.map((each) => ({ row: html`<${KeptFinding} key=${idOf(each)} finding=${each} open=${open} />` })),
     ...taskRows(true),
     ...(hasFailures ? [...summaryRows, ...rest] : [...rest, ...summaryRows]),
   ];

@@ -3,7 +3,7 @@
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { hasRole, pathOf, request } from "./live.js";
 import { Dialog, Entry, Facts, Time, exact, plural } from "./parts.js";
-import { Confirm } from "./confirm.js";
+import { Confirm, withUnfinalized } from "./confirm.js";
 
 const keysPath = ({ vhost, queue }, verb, fields) => pathOf(["queues", vhost, queue, "keys", ...(verb ? [verb] : [])], fields);
 const nameOf = ({ key }) => (key ? `Key ${key}` : "The default key");
@@ -97,13 +97,14 @@ function LimitForm({ of, usual, close }) {
 /** Request batches until the purge is complete or `proceed(totals)` returns false. Return the totals and `next`. */
 async function purge(of, dry_run, proceed) {
   const totals = { matched: 0, ready: 0, scheduled: 0, set_aside: 0 };
-  let after;
+  let after, unfinalized;
   do {
     const seen = await request(keysPath(of, "purge"), { method: "POST", body: { key: of.key, after, dry_run } });
     for (const name of Object.keys(totals)) totals[name] += seen[name];
+    unfinalized = seen.unfinalized || unfinalized;
     after = seen.next ?? undefined;
   } while (after && proceed(totals));
-  return { ...totals, next: after };
+  return { ...totals, unfinalized, next: after };
 }
 
 function PurgeKey({ of, close }) {
@@ -111,8 +112,8 @@ function PurgeKey({ of, close }) {
   if (!data?.matched)
     return html`<${Notice} title="Purge this key" fault=${fault} close=${close}>${data ? "This key has no waiting messages." : "Counting…"}<//>`;
   const work = async ({ stopped, progress }) => {
-    const { matched, next } = await purge(of, false, (totals) => (progress(totals.matched), !stopped()));
-    return { text: `${plural(matched, "message")} ${matched === 1 ? "was" : "were"} purged${next ? " before the purge was stopped" : ""}.` };
+    const { matched, unfinalized, next } = await purge(of, false, (totals) => (progress(totals.matched), !stopped()));
+    return withUnfinalized({ text: `${plural(matched, "message")} ${matched === 1 ? "was" : "were"} purged${next ? " before the purge was stopped" : ""}.` }, unfinalized);
   };
   const count = plural(data.matched, "message");
   return html`<${Confirm} title=${`Purge ${count}?`} button=${`Purge ${count}`} danger name=${of.key} total=${data.matched} work=${work} close=${close}>

@@ -8,7 +8,7 @@ import { WAIT_TEXTS, waitLabel } from "./paused_tasks.js";
 import { useHolders } from "./processes.js";
 import { textOf } from "./results.js";
 import { Table } from "./tables.js";
-import { isUnroutable, MessageActions } from "./confirm.js";
+import { LOST_OUTCOME, isLost, isUnroutable, MessageActions } from "./confirm.js";
 import { StoredResult } from "./tasks.js";
 
 const PAGE = 100;
@@ -23,6 +23,8 @@ const REASONS = {
   rejected: "Its consumer rejected it, or its task failed permanently.",
   maxlen: "Its queue was full.",
   delivery_limit: "It exceeded the delivery limit and may be a poison task that crashes its workers.",
+  lost: `Its task was lost with its process or worker. ${LOST_OUTCOME}`,
+  oversized: "Its task failed, and is too large for the task history.",
   moved: "An operator moved it.",
 };
 export const reasonText = (reason) => REASONS[reason] ?? reason;
@@ -146,6 +148,8 @@ function stateText(message, holderText) {
   const [death] = message.deaths;
   if (message.state === "ready" && isUnroutable({ name: message.queue }))
     return html`The routing key <bdi>${message.routing_key}</bdi> matched no binding of exchange <bdi>${message.exchange}</bdi>. Add a binding and redrive this task, or move it to a queue.`;
+  if (message.state === "ready" && isLost({ name: message.queue }))
+    return `This task was lost with its process or worker, and stays here until you retry or dismiss it. ${LOST_OUTCOME}`;
   if (message.state === "ready" && death)
     return html`This message was dead-lettered from queue <bdi>${death.queue}</bdi>. ${reasonText(death.reason)} It stays here until it is consumed, moved or deleted.`;
   switch (message.state) {

@@ -6,7 +6,7 @@ import { Count, Facts, RequestStatus, Field, Heading, Name, Rate, Tabs, exact, s
 import { DepthSpark, HistoryCharts, SampledCharts, useQueueHistory } from "./queue_history.js";
 import { TimeRangeSelector, spanIn, useDeploys } from "./scope.js";
 import { Table } from "./tables.js";
-import { DeleteQueue, isUnroutable, PauseQueue } from "./confirm.js";
+import { DeleteQueue, isForOperators, PauseQueue } from "./confirm.js";
 import { Keys } from "./keys.js";
 import { WaitingTasks, setAsideCount, useWaitingTasks } from "./paused_tasks.js";
 import { Messages, STATES } from "./messages.js";
@@ -27,7 +27,7 @@ const columns = (vhosts, sparks) =>
       cell: (q) => html`<${Name} of=${q.name} href=${linkTo(["queues", q.vhost, q.name])} />
         ${q.settings.paused && html` <span class="word warning">paused</span>`}
         ${setAsideCount(q) > 0 && html` <span class="word warning">${exact(setAsideCount(q))} set aside</span>`}
-        ${q.ready > 0 && !q.consumers && html` <span class="word warning narrow">no consumers</span>`}`,
+        ${q.ready > 0 && !q.consumers && !isForOperators(q) && html` <span class="word warning narrow">no consumers</span>`}`,
       by: (q) => q.name.toLowerCase(),
     },
     sparks && {
@@ -52,7 +52,7 @@ const columns = (vhosts, sparks) =>
     {
       name: "Consumers",
       cell: (q) =>
-        q.ready && !q.consumers ? html`<span class="word warning">none</span>` : html`<${Count} of=${q.consumers} />`,
+        q.ready && !q.consumers && !isForOperators(q) ? html`<span class="word warning">none</span>` : html`<${Count} of=${q.consumers} />`,
       by: (q) => q.consumers,
       number: true,
       rank: 2,
@@ -137,7 +137,7 @@ export function Queue({ vhost, name }) {
           ["In/s", html`<${Rate} of=${queue.publish_rate} />`],
           ["Out/s", html`<${Rate} of=${queue.ack_rate} />`],
           // Show the warning inline rather than on its own line, so that the messages below do not shift.
-          ["Consumers", queue.ready > 0 && !queue.consumers && !isUnroutable(queue) && queue.name !== "celery.failed"
+          ["Consumers", queue.ready > 0 && !queue.consumers && !isForOperators(queue)
             ? html`<span class="word warning">none: start a worker with -Q <${Name} of=${queue.name} /></span>`
             : html`<${Count} of=${queue.consumers} />`],
           ["Shard", queue.shard],

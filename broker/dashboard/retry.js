@@ -3,17 +3,18 @@
 import { html, useState } from "./vendor/preact.js";
 import { LONG_MS, request, pathOf } from "./live.js";
 import { Dialog, ErrorText, Name, Time, exact, plural } from "./parts.js";
-import { Confirm } from "./confirm.js";
+import { Confirm, LOST_OUTCOME } from "./confirm.js";
 import { StateBadge } from "./icons.js";
 import { IncludeErrbacks, RetryEffects, sumCounts, sumEffects, usePreview, withEffects } from "./retry_effects.js";
 import { HistoryGap, taskLink, useHistoryGap } from "./scope.js";
 
 const LISTED = 5; // maximum number of causes listed in the dialog
 const SKIP_REASONS = {
-  already: "already retried",
+  already: "already retried or run again",
   succeeded: "that later succeeded",
   not_kept: "whose arguments were not kept (keep_arguments=False)",
   without_message: "with no stored message (too large, or the callback of a failed chord, whose failed parts can be retried instead)",
+  dismissed: "dismissed",
   without_queue: "whose queue no longer exists",
   unverified: "that may have succeeded since, because later runs have been deleted from the history",
 };
@@ -21,7 +22,7 @@ const SKIP_REASONS = {
 export const RETRY_EFFECT =
   "Each task gets a new ID and the same arguments. It runs from the start, unless it is resumable and has a checkpoint. Fix the error before retrying.";
 
-export const lostNote = (count) => count > 0 && html`<p class="warning note">Lost with a worker and possibly partially executed: ${exact(count)}.</p>`;
+export const lostNote = (count) => count > 0 && html`<p class="warning note">Lost with a process or worker: ${exact(count)}. ${LOST_OUTCOME}</p>`;
 
 export const countOf = (causes) => causes.reduce((sum, each) => sum + each.count, 0);
 

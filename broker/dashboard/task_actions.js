@@ -3,7 +3,7 @@
 import { html, useState } from "./vendor/preact.js";
 import { LONG_MS, request, pathOf, useLive } from "./live.js";
 import { Name } from "./parts.js";
-import { Confirm } from "./confirm.js";
+import { LOST_OUTCOME, Confirm, withUnfinalized } from "./confirm.js";
 import { PreviewedEffects, usePreview, withEffects } from "./retry_effects.js";
 import { taskLink } from "./scope.js";
 
@@ -14,6 +14,7 @@ export function RetryTaskDialog({ task, vhost, close }) {
   const [start_over, setStartOver] = useState(false);
   // A row of the task list does not include the checkpoint.
   const details = useLive(task.found ? null : pathOf(["tasks", task.task_id], { vhost }), 10000).data ?? task;
+  const isLost = task.state === "lost" || Boolean(details.lost) || details.found?.some((each) => each.queue === "celery.lost");
   const path = pathOf(["tasks", task.task_id, "again"]);
   const preview = usePreview((signal) => request(path, { method: "POST", body: { vhost, force: true, skip_errbacks: false, dry_run: true }, signal, within: LONG_MS }));
   const work = async () => {
@@ -28,6 +29,7 @@ export function RetryTaskDialog({ task, vhost, close }) {
   return html`<${Confirm} title="Retry this task?" button=${force ? "Retry anyway" : "Retry"} ready=${preview.isDone} atOnce work=${work} close=${close}>
     ${wasSent && html`<p class="warning note">This task has already been retried.</p>`}
     ${task.state === "SUCCESS" && html`<p class="warning note">This task has already succeeded.</p>`}
+    ${isLost && html`<p class="warning note">${LOST_OUTCOME}</p>`}
     <${PreviewedEffects} of=${preview} />
     <p>${details.progress && !start_over
       ? "The new task resumes from the last checkpoint, with the same name and arguments."
@@ -42,9 +44,9 @@ export const REVOKE_EFFECT =
 export function Revoke({ id, vhost, close }) {
   const work = async () => {
     const body = { task_ids: [id], vhost };
-    const { removed, marked } = await request("tasks/revoke", { method: "POST", body });
+    const { removed, marked, unfinalized } = await request("tasks/revoke", { method: "POST", body });
     const text = removed ? "The task was revoked." : marked ? "The task was revoked. If it has already started, it continues unless you terminate it." : "Nothing was revoked, because the task has finished or has not been sent yet.";
-    return { text };
+    return withUnfinalized({ text }, unfinalized);
   };
   return html`<${Confirm} title="Revoke this task?" button="Revoke" danger work=${work} close=${close}>
     <p>${REVOKE_EFFECT}</p>

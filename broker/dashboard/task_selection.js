@@ -3,7 +3,7 @@
 import { html, useState } from "./vendor/preact.js";
 import { LONG_MS, pathOf, request } from "./live.js";
 import { Name, exact, plural } from "./parts.js";
-import { Confirm } from "./confirm.js";
+import { Confirm, withUnfinalized } from "./confirm.js";
 import { RETRY_EFFECT, lostNote } from "./retry.js";
 import { IncludeErrbacks, PreviewedEffects, sumEffects, usePreview, withEffects } from "./retry_effects.js";
 import { REVOKE_EFFECT } from "./task_actions.js";
@@ -97,16 +97,16 @@ export function RetrySelected({ vhost, tasks, ...more }) {
 export function RevokeSelected({ vhost, tasks, ...more }) {
   const revoke = (task_ids, dry_run) => request("tasks/revoke", { method: "POST", body: { vhost, task_ids, dry_run }, within: LONG_MS });
   const work = async ({ stopped, progress }) => {
-    let [checked, revoked] = [0, 0];
+    let [checked, revoked, unfinalized] = [0, 0, 0];
     while (checked < tasks.length && !stopped()) {
       const ids = tasks.slice(checked, checked + REVOKE_BATCH).map((each) => each.task_id);
       // Revoking a task that has failed since it was selected would delete its dead letter.
       const { unfinished } = await revoke(ids, true);
-      if (unfinished.length) await revoke(unfinished, false);
+      if (unfinished.length) unfinalized = (await revoke(unfinished, false)).unfinalized || unfinalized;
       revoked += unfinished.length;
       progress((checked += ids.length));
     }
-    return { text: doneText(revoked, "revoked"), skipped: checked > revoked ? { "already finished or revoked": checked - revoked } : {} };
+    return withUnfinalized({ text: doneText(revoked, "revoked"), skipped: checked > revoked ? { "already finished or revoked": checked - revoked } : {} }, unfinalized);
   };
   return html`<${ConfirmSelected} verb="Revoke" danger tasks=${tasks} work=${work} ...${more}><p>${REVOKE_EFFECT}</p><//>`;
 }

@@ -3,6 +3,7 @@
 import { html, useState } from "./vendor/preact.js";
 import { hasRole, linkTo, pathOf, useRoute, useLive, vhostIn } from "./live.js";
 import { Facts, RequestStatus, Heading, Name, Time } from "./parts.js";
+import { DISMISS_LOST, MessageActionDialog } from "./confirm.js";
 import { labelOf } from "./labels.js";
 import { Checkpoint, Result } from "./results.js";
 import { RetryWorkflowDialog } from "./retry.js";
@@ -52,7 +53,9 @@ function OneTask({ id, vhost }) {
   const { data } = useLive(isReady ? pathOf(["tasks", id], { vhost }) : null, every);
   const timeline = useTimeline(vhost, isReady ? id : null, every);
   const name = data?.task || data?.result?.name;
-  const ended = ENDED.includes(data?.state);
+  const lostMessages = data?.found.filter((each) => each.queue === "celery.lost") ?? [];
+  const isKept = lostMessages.length > 0 || data?.found.some((each) => each.queue === "celery.failed");
+  const ended = ENDED.includes(data?.state) || (data?.state === "DEAD" && isKept);
   const isRunning = data?.found.length > 0 && !ended && !NOT_RUNNING.includes(data.state);
   const wantsStack = useRoute().query.has("stack");
   const close = () => setDecision(null);
@@ -68,6 +71,7 @@ function OneTask({ id, vhost }) {
         <${Vhosts} vhost=${vhost} />
         ${name && html`<a key="name" class="button" href=${nameLink(vhost, name)}>All runs of this task</a>`}
         ${ended && !isUnsent(data) && html`<button key="again" onClick=${() => setDecision("again")}>${hasSucceeded ? "Run again…" : "Retry…"}</button>`}
+        ${may && lostMessages.length > 0 && html`<button key="dismiss" class="danger" onClick=${() => setDecision("dismiss")}>Dismiss…</button>`}
         ${data?.found.length > 0 && !ended && !data.revoked_in_flight && html`<button key="revoke" class="danger" onClick=${() => setDecision("revoke")}>Revoke…</button>`}
         ${may && isRunning && html`<button key="terminate" class="danger" onClick=${() => setDecision("terminate")}>Terminate…</button>`}
       </div>
@@ -80,6 +84,9 @@ function OneTask({ id, vhost }) {
         <//>`
       : html`<${StatsOnlyNotice} />`}
     ${decision === "again" && html`<${RetryTaskDialog} task=${data} vhost=${vhost} close=${close} />`}
+    ${decision === "dismiss" && html`<${MessageActionDialog}
+      queue=${{ vhost, name: "celery.lost" }} state="ready" filter=${{}} ids=${lostMessages.map((each) => String(each.id))} change=${DISMISS_LOST} close=${close}
+    />`}
     ${decision === "workflow" && html`<${RetryWorkflowDialog} id=${id} vhost=${vhost} close=${close} />`}
     ${decision === "terminate" && html`<${TerminateTask} id=${id} vhost=${vhost} close=${close} />`}
     ${decision === "revoke" && html`<${Revoke} id=${id} vhost=${vhost} close=${close} />`}

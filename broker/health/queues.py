@@ -8,6 +8,7 @@ from broker.health.rules import (
     FLOOD,
     FLOOD_SHARE,
     HAS_LEADER,
+    NAMES_MAX,
     OF_QUEUE,
     UNCONSUMED_S,
     WAITS_S,
@@ -18,7 +19,7 @@ from broker.health.rules import (
     rule,
 )
 from broker.health.text import is_or_are, queue_link, queue_names
-from broker.wire.queues import FAILED_TASKS, OPERATOR_QUEUES, UNROUTABLE_TASKS
+from broker.wire.queues import FAILED_TASKS, LOST_TASKS, OPERATOR_QUEUES, UNROUTABLE_TASKS
 from broker.wire.status import age_text, count_text, percent_text, timestamp_text
 
 _FOR_WORKERS = ", ".join(f'queue!="{name}"' for name in sorted(OPERATOR_QUEUES))
@@ -210,6 +211,35 @@ def _check_failed_growth(seen: CheckInput) -> CheckResults:
             f"Without a TTL or a length limit, {FAILED_TASKS} grows until the disk is full."
         )
         yield WARNING, text, queue_link(queues)
+
+
+@rule(
+    "operations/runbook.md#tasks-were-lost",
+    "Run `raftmq task retry --state lost` or `raftmq task dismiss --lost`, with the tasks' virtual "
+    "host in the URL.",
+    "RaftMQLostTasksKept",
+    f'{OF_QUEUE} (raftmq_queue_messages{{state="ready", queue="{LOST_TASKS}"}})',
+    "> 0",
+    "Tasks that were lost with their process or worker are waiting in queue {{ $labels.queue }}.",
+    scope=Scope.QUEUE,
+)
+def _check_kept_tasks(seen: CheckInput) -> CheckResults:
+    for queue in seen.status.queues:
+        if queue.name == LOST_TASKS and queue.ready:
+            known = [*filter(None, queue.lost_names)]
+            names = ", ".join(known[:NAMES_MAX])
+            if known[NAMES_MAX:]:
+                names += " and others"
+            elif known and "" in queue.lost_names:
+                names += " and perhaps others"
+            one = queue.ready == 1
+            text = (
+                f"{count_text(queue.ready, 'task')}{f' ({names})' if names else ''} "
+                f"{'was lost with its' if one else 'were lost with their'} process or worker, and "
+                f"{'is' if one else 'are'} kept in {queue_names([queue])}. "
+                f"{'It' if one else 'Each'} may have finished, or never started."
+            )
+            yield WARNING, text, queue_link([queue]), {"vhost": queue.vhost, "queue": queue.name}
 
 
 @rule(

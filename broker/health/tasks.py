@@ -14,7 +14,7 @@ from broker.health.task_checks import (
     retry_storms,
     slow_tasks,
 )
-from broker.health.text import list_text
+from broker.health.text import list_text, queue_names
 from broker.wire.status import count_text, excerpt
 from broker.wire.task_ends import WORKER_LOST_CAUSE
 from broker.wire.tasks import GoneWorker
@@ -98,6 +98,9 @@ def _check_lost_tasks(seen: CheckInput) -> CheckResults:
         about = {"vhost": vhost, "since": str(workers[-1].at_ms), "state": "lost"}
         about["cause"] = WORKER_LOST_CAUSE
         text = _lost_tasks_text(sum(each.lost for each in workers), names)
+        own = (each for each in seen.status.queues if each.vhost == vhost)
+        if queues := [each for each in own if each.unfinalized and not each.consumers]:
+            text += f" Start a worker for {queue_names(queues)}, where tasks wait to be finalized."
         yield WARNING, text, f"/workers/gone?{urlencode({'vhost': vhost})}", about
     # Workers running older versions do not report their names to the shards.
     told = [each for signs in seen.signs.values() for each in signs.lost_workers]

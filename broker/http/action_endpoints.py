@@ -15,7 +15,6 @@ from aiohttp import web
 from broker.actions.action import Action, ReadAction
 from broker.actions.fields import check_lengths, split_annotation
 from broker.actions.nodes import LeaderChange, NodeAction, NodeChange, ReplicaChange
-from broker.actions.tasks.run_filters import FILTER_NAMES, RunFilters
 from broker.client.tasks.runs import RunPage
 from broker.client.tasks.stats import TaskNumbers
 from broker.http.client_pool import UserClient
@@ -93,12 +92,10 @@ def endpoint(
     if action.method in ("GET", "DELETE"):
         query |= {each.encode_name: _query_field(each) for each in sent}
     elif sent:
-        filters = FILTER_NAMES if issubclass(action, RunFilters) else ()
-        filters += tuple(each.name for each in sent if each.name == "workflow")
         body = Body(
             _body_type(action, sent),
             needed=_required_fields_hint(sent),
-            filters=filters,
+            filters=action.filter_fields,
             is_secret=action.is_secret,
         )
     answer = answer or (act if issubclass(action, ReadAction) else after(act))

@@ -10,9 +10,10 @@ from msgspec import Meta
 
 from broker.client import Client
 from broker.client.queues import selection
-from broker.client.tasks.redrive_effects import AFTER_ERRBACK, ObservedAction
+from broker.client.queues.removals import RemovalCheck
+from broker.client.tasks.redrive_effects import AFTER_ERRBACK, observe_change
 from broker.http.responses import BadRequest
-from broker.wire.queues import STATES, PageView
+from broker.wire.queues import LOST_TASKS, STATES, PageView
 from broker.wire.retry_effects import SKIP_ERRBACKS, RetryEffects
 from broker.wire.status import excerpt
 
@@ -58,6 +59,8 @@ class MessageChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The `next` value from the previous response."""
     dry_run: bool = False
     skip_errbacks: Annotated[bool, Meta(description=SKIP_ERRBACKS)] = True
+    through: MessageId | None = None
+    """The highest `through` of a dry run, which spares the messages that have arrived since."""
 
 
 class ChosenView(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -72,7 +75,9 @@ class ChosenView(msgspec.Struct, frozen=True, omit_defaults=True):
     effects: RetryEffects | None = None  #: of sending the matching dead tasks again, if any
     skipped_errbacks: int = 0  #: the part of `skipped` that is due to `skip_errbacks`
     skipped_effects: RetryEffects | None = None  #: their `effects`
-    incomplete: bool = False  #: a selected message was skipped, or one of `ids` was not found
+    unfinalized: int = 0  #: removed tasks that the full cluster may discard, which stay PENDING
+    incomplete: bool = False  #: a message was skipped or not found, or `unfinalized` is not 0
+    through: int = 0  #: with `dry_run` in `celery.lost`, the highest ID of the matching messages
 
 
 def messages(client: Client, name: str, **chosen: Any) -> PageView:
@@ -104,16 +109,19 @@ def change_messages(client: Client, name: str, body: MessageChoice, *, verb: str
         body.older_than,
         body.ids,
         ids_in_state=bool(body.state),
+        through=body.through,
     )
     if verb == "delete" and chosen.is_all:
         text = "ids, task, task_id, older_than: set at least one, or use purge to delete everything"
         raise BadRequest(text)
     target = _target(body) if verb == "move" or has_target else None
-    change = selection.action_of(client, name, verb, target, dry_run=body.dry_run)
-    action = ObservedAction(client, verb, change, skip_errbacks=body.skip_errbacks)
+    action = observe_change(
+        client, name, verb, target, dry_run=body.dry_run, skip_errbacks=body.skip_errbacks
+    )
     limit = body.limit
     if body.rate is not None:
         limit = max(1, min(limit, int(body.rate * RATE_S)))
+    check = RemovalCheck(client) if verb in ("purge", "delete") and not body.dry_run else None
     outcome = selection.apply_action(
         client,
         chosen,
@@ -123,6 +131,7 @@ def change_messages(client: Client, name: str, body: MessageChoice, *, verb: str
         looks=PAGES_MAX if body.rate is None else None,
         rate=None if body.dry_run else body.rate,
     )
+    unfinalized = check.unfinalized([name]) if check and outcome.done else 0
     return ChosenView(
         outcome.matched,
         outcome.done,
@@ -132,7 +141,11 @@ def change_messages(client: Client, name: str, body: MessageChoice, *, verb: str
         action.effects(),
         skipped_errbacks=outcome.skipped.get(AFTER_ERRBACK, 0),
         skipped_effects=action.skipped_effects(),
-        incomplete=outcome.is_incomplete or outcome.matched < len(set(body.ids)),
+        unfinalized=unfinalized,
+        through=action.through if body.dry_run and name == LOST_TASKS else 0,
+        incomplete=bool(unfinalized)
+        or outcome.is_incomplete
+        or outcome.matched < len(set(body.ids)),
     )
 
 

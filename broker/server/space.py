@@ -141,6 +141,7 @@ class SpaceService(Service):
         self._spared_ms = -math.inf  #: when shedding removed tasks was last postponed
         self._free = 0  #: free amount of the scarcest resource when the last estimate started
         self._estimates: dict[int, tuple[int, ShardUsage]] = {}  #: shard -> (applied index, usage)
+        self._resamples = 0  #: number of successive estimates while a disk is critical
         self._evictions: dict[int, int] = {}  #: shard -> number of results still to evict
 
     def tick(self) -> None:
@@ -204,11 +205,13 @@ class SpaceService(Service):
 
     def _estimate(self) -> Generator[int, None, None]:
         shards, estimates = self._cluster.shards, self._estimates
+        # A sample can miss all large results. Nothing would be evicted, so it would never change.
+        self._resamples = self._resamples + 1 if self._cluster.is_disk_critical() else 0
         for number, shard in list(shards.items()):
             index = shard.applied
-            if number in estimates and estimates[number][0] == index:
+            if number in estimates and estimates[number][0] == index and not self._resamples:
                 continue
-            steps = estimate_usage(shard)
+            steps = estimate_usage(shard, self._resamples)
             try:
                 while shards.get(number) is shard and not shard.receiving:
                     yield next(steps)

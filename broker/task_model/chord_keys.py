@@ -18,7 +18,12 @@ REPAIR: Final = "-repair"
 BODY: Final = "-body"
 """Follows a repair chord's key in the key of the stored body."""
 PREFIXED: Final = "-prefixed"
-"""Follows a repair chord's plain key in an empty marker: the chord has a `global_keyprefix`."""
+"""Follows a repair chord's plain key in a marker: the chord is repairable, but stored elsewhere.
+
+It is empty under a `global_keyprefix`. For a chord in Redis, it has its `body_summaries` entry.
+"""
+OPEN: Final = "-open"
+"""Follows a repair chord's plain key in an empty marker: the chord in Redis has not failed yet."""
 OFFER: Final = "-offer-"
 """Separates a repair chord's key from the ID of the part that a successful retry replaces."""
 WATCH_KEY: Final = "chord-watch-"

@@ -7,6 +7,7 @@ tasks by letting them expire.
 from __future__ import annotations
 
 from collections.abc import Callable
+from hashlib import blake2b
 from typing import NamedTuple, TypeAlias
 
 from broker.task_model.headers import Headers, has_expired
@@ -24,6 +25,12 @@ class QueueUse(NamedTuple):
 
 UseOf: TypeAlias = Callable[[str], QueueUse]
 """Looks up a queue by name. It is called only if the message alone does not decide."""
+
+
+def outcome_key(queue: str, message_id: int, task_id: str) -> str:
+    """Return the key in the result store under which a worker claims a message's outcome."""
+    name = ascii((queue, message_id, task_id)).encode()
+    return "raftmq-outcome-" + blake2b(name, digest_size=16).hexdigest()
 
 
 def queue_use(queue: QueueStatus | None) -> QueueUse:

@@ -15,7 +15,13 @@ import msgspec
 
 from broker.task_model.headers import parse_time_ms
 from broker.task_model.task_json import UNREADABLE, decode_task_json
-from broker.task_model.workflows import GROUP, TASK, Signature, parse_links, parse_signature
+from broker.task_model.workflows import (
+    TASK,
+    Signature,
+    errbacks_of_body,
+    parse_links,
+    parse_signature,
+)
 from broker.wire.task_ends import sanitize_name
 
 REPAIRS_PART: Final = "raftmq_repairs_part"
@@ -23,6 +29,8 @@ REPAIRS_PART: Final = "raftmq_repairs_part"
 
 If the part is a chain, the header is set on its last task.
 """
+REPAIRS_CHAIN: Final = "raftmq_repairs_chain"
+"""Header of a retry whose body the client cannot read: its worker sets `REPAIRS_PART` instead."""
 SUMMARY: Final = "raftmq_links"
 """The property with a task's `Links` as JSON, if its body is compressed, large or not JSON.
 
@@ -42,7 +50,7 @@ class Links(NamedTuple):
     body: Links | None = None  #: that chord's links; the message of a retry does not have them
     is_known: bool = True
     expiry: tuple[int, str] | None = None  #: when the first of `steps` expires, and its name
-    is_opaque: bool = False  #: the body is unreadable, so a retry cannot change its chain
+    is_opaque: bool = False  #: the body is unreadable, so only a worker can change its chain
 
     def without_chord_steps(self) -> Links:
         """Return the links of a task whose success does not send the body of its chord."""
@@ -91,6 +99,33 @@ def read_body_links(signature: bytes) -> Links:
         return UNKNOWN_LINKS
 
 
+def body_summaries(group_id: str, signature: Any) -> dict[str, bytes]:
+    """Encode the links of a chord and of those around it by group ID, without any arguments."""
+    summaries = {}
+    with suppress(*UNREADABLE):
+        links: Links | None = _body_links(signature)
+        while links is not None:
+            summaries[group_id] = msgspec.json.encode(links)
+            group_id, links = links.chord, links.body
+    return summaries
+
+
+def read_body_summary(summary: bytes) -> Links:
+    try:
+        links: Links = decode_task_json(summary, Links)
+    except UNREADABLE:
+        return UNKNOWN_LINKS
+    return links
+
+
+def mark_chord_parts(tasks: Iterable[Any]) -> None:
+    """Set `REPAIRS_PART` in those of these task signatures that a chord waits for."""
+    for task in tasks:
+        if (options := task["options"]).get("chord"):
+            ids = [options.get("group_id"), options["task_id"]]
+            options["headers"] = {**(options.get("headers") or {}), REPAIRS_PART: ids}
+
+
 def is_errback_call(parent_id: str, group_id: str, arguments: str) -> bool:
     """Return whether a failed task's child was sent like an errback: in a group, with its ID."""
     return bool(group_id) and arguments[2:].startswith(parent_id)
@@ -104,9 +139,7 @@ def _embedded_links(headers: Mapping[str, Any], embed: dict[str, Any]) -> Links:
 
 
 def _body_links(body: Any) -> Links:
-    node = parse_signature(body)
-    failed = (node, *map(parse_signature, node.parts if node.kind == GROUP else ()))
-    return _links_of(body, [each.options.get("link_error") for each in failed])
+    return _links_of(body, errbacks_of_body(body))
 
 
 def _links_of(signature: Any, errbacks: Any) -> Links:

@@ -69,7 +69,12 @@ NO_EVIDENCE: Final = Evidence(Source.MESSAGE, Status.UNKNOWN)
 RUN_FIELD: Final = "raftmq_run"
 """Field in RaftMQ backend results with the message's publish time, id and retry count."""
 RETURNED_FIELD: Final = "raftmq_returned"
-"""Result field that marks a success as stored after the task had returned, and not by its code."""
+"""Result field that marks an outcome as stored after the task had ended, and not by its code.
+
+It is true for a message's first call, and has the start time of a later one.
+"""
+CALL_FIELD: Final = "raftmq_call"
+"""Names the call whose retry or replacement has stored a state."""
 UNSENT_FIELD: Final = "raftmq_unsent"
 """Result field that marks a task that was never sent, but took on an earlier task's state."""
 

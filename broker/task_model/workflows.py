@@ -73,6 +73,17 @@ def tasks_of_chain(chain: object) -> Iterator[Any]:
         yield from tasks_in(step)
 
 
+def errbacks_of_body(body: object) -> list[Any]:
+    """Return the errbacks that Celery calls when the chord with this body fails.
+
+    Only in a group does it look any deeper, and never into a chain.
+    """
+    nodes = [parse_signature(body)]
+    for node in nodes if nodes[0].kind == GROUP else ():  # which grows meanwhile
+        nodes += map(parse_signature, node.parts if node.kind != CHAIN else ())
+    return [errback for node in nodes for errback in _as_list(node.options.get("link_error"))]
+
+
 def chords_after(links: dict[str, Any]) -> list[str]:
     """Return the group IDs of the chords that have a part among a task's later steps."""
     groups: dict[str, None] = {}

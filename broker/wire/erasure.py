@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from enum import IntEnum
 from typing import Annotated, Final, TypeAlias
 
@@ -17,7 +18,7 @@ import msgspec
 from msgspec import Meta
 
 from broker.wire.base import ClientCommand, ClientOperation, Command
-from broker.wire.task_ends import NAME_MAX, PROGRESS_KEY, RESULT_KEY, EndState
+from broker.wire.task_ends import NAME_MAX, PROGRESS_KEY, RESULT_KEY, EndState, ResultPlace
 from broker.wire.tasks import Cursor, TaskFilter
 
 ERASED_MAX: Final = 1000
@@ -74,6 +75,20 @@ class Erasable(msgspec.Struct, frozen=True, array_like=True):
     copy: ChordCopy = ChordCopy.NONE  #: set for chord data, which has no `task_id`
     key: str = ""  #: the key of that chord, repair chord or offer
     is_embedded: bool = False  #: it matches only because of `FindErasable.embedded`
+    result: ResultPlace = ResultPlace.SEARCHABLE  #: of a run
+
+
+class Unsearched(msgspec.Struct, array_like=True):
+    """The data that a search step could not read, and that did not match otherwise."""
+
+    messages: dict[str, int] = {}  #: see `Remaining.unreadable_runs`
+    results: list[tuple[str, str]] = []  #: (task name, task ID); these results may have expired
+    large_results: int = 0  #: see `Remaining.large_results`
+
+    def add(self, other: Unsearched) -> None:
+        self.messages = dict(Counter(self.messages) + Counter(other.messages))
+        self.results += other.results
+        self.large_results += other.large_results
 
 
 class FoundErasable(msgspec.Struct, frozen=True, array_like=True):
@@ -84,6 +99,7 @@ class FoundErasable(msgspec.Struct, frozen=True, array_like=True):
     left: int = 0  #: number of runs still to be scanned
     embedded: bool = False  #: every node applied `FindErasable.embedded`; older ones ignore it
     truncated: dict[str, int] = {}  #: see `Remaining.truncated_runs`
+    unsearched: Unsearched = msgspec.field(default_factory=Unsearched)
 
 
 class ErasableQuestion(msgspec.Struct, frozen=True, array_like=True):
@@ -103,6 +119,7 @@ class ErasableStep(msgspec.Struct, frozen=True, array_like=True):
     left: int = 0
     embedded: bool = False  #: the question's `embedded` was applied
     truncated: dict[str, int] = {}  #: see `Remaining.truncated_runs`
+    unsearched: Unsearched = msgspec.field(default_factory=Unsearched)
 
 
 class EraseRuns(ClientOperation, frozen=True, tag=122):
@@ -139,8 +156,8 @@ ErasureCommand: TypeAlias = RunsErase | ErasureFinish
 class Remaining(msgspec.Struct, kw_only=True):
     """Data that an erasure does not delete, and that can bring the erased data back.
 
-    Except for `unfinalized_tasks`, `embedded`, `truncated_runs` and the `messages` of running tasks
-    that have a checkpoint, it is searched only if a phrase is the only filter.
+    Queues, chords, schedules and `large_results` are searched only if a phrase is the only filter,
+    except for `unfinalized_tasks` and the `messages` of running tasks that have a checkpoint.
     """
 
     unfinalized_tasks: int = 0  #: removed or lost tasks, whether or not they match
@@ -153,6 +170,12 @@ class Remaining(msgspec.Struct, kw_only=True):
     task_ids: list[str] = []  #: up to 1,000 task IDs of `messages`
     embedded: int = 0  #: records that contain the address only within a longer name
     embedded_task_ids: list[str] = []  #: up to 1,000 task IDs of those records
-    unreadable_messages: dict[str, int] = {}  #: compressed or encrypted messages, by queue
+    unreadable_messages: dict[str, int] = {}  #: encrypted or otherwise unreadable, by queue
     #: runs that do not match, but whose arguments the history has only in part, by task name
     truncated_runs: dict[str, int] = {}
+    #: failed runs that do not match, but whose stored message is unreadable, by task name
+    unreadable_runs: dict[str, int] = {}
+    unreadable_results: dict[str, int] = {}  #: unreadable results of other runs, by task name
+    large_results: int = 0  #: compressed results of any virtual host that exceed 4 MiB uncompressed
+    external_results: int = 0  #: erased tasks whose result was stored in another backend
+    external_task_ids: list[str] = []  #: up to 1,000 IDs of those tasks

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from msgspec.structs import astuple, replace
 
-from broker.wire.task_ends import EndState, TaskEnd, decode_report, encode_end
+from broker.wire.task_ends import EndState, RunReport, TaskEnd, decode_report, encode_end
 from broker.wire.tasks import TaskFilter
 
 
@@ -22,8 +22,9 @@ def encode_report(end: TaskEnd) -> bytes:
     """Encode a run for a node of any version."""
     if end.state is not EndState.EXPECTED:
         return encode_end(end)
-    fields = astuple(as_failure(end))[: len(TaskEnd.__struct_fields__)]
-    return encode_end((*fields, True))
+    report = RunReport(*astuple(as_failure(end)))
+    report.is_expected = True
+    return encode_end(report)
 
 
 def reports_expected(data: bytes, end: TaskEnd) -> bool:

@@ -78,6 +78,15 @@ def hides_status(failure: FailureCause) -> bool:
     return cause_from(failure.cause.partition(": ")[0], failure.message) != failure.cause
 
 
+def status_in(message: str) -> str:
+    """Return the first status or error code of a message, such as `status 503`, or ""."""
+    if positions := _status_positions(message):
+        return f"status {message[positions[0] : positions[0] + 3]}"
+    matches = _VARYING.finditer(message, 0, CAUSE_MAX)
+    code = next((each["status"] for each in matches if each["status"]), "")
+    return f"status {code}" if code.isdecimal() else code
+
+
 def _status_positions(message: str) -> list[int]:
     return [
         at

@@ -13,6 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from broker.wire.failure_causes import status_in
 from broker.wire.hashed_text import HashedText, TextHasher, decode_hashed_text
 from broker.wire.redaction import MASK
 from broker.wire.search_words import ADDRESS, words_of
@@ -30,7 +31,7 @@ from broker.wire.task_ends import (
 )
 
 REPEATED_WORD_BYTES_MIN: Final = 4
-"""Length from which a hidden word is also masked in the message of a retry."""
+"""Length from which a hidden word is also masked in the reason for an `Ignore` or a `Reject`."""
 
 _UUID: Final = r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}"
 _IDENTIFIER: Final = rf"(?:-?[0-9]{{1,9}}|'{_UUID}'|UUID\('{_UUID}'\)|{re.escape(MASKED)}|\.\.\.)"
@@ -59,6 +60,8 @@ _VISIBLE_RUNS: Final = re.compile(
 """Captures the visible text before each hidden value. The text must end with punctuation."""
 _BRACES: Final = re.compile(r"([{}])")
 _KEYS: Final = re.compile(_KEY)
+_BARE_RETRY: Final = re.compile(r"Retry (?:in [\d.]+s|at \d{4}-\d\d-\d\d [\d:.+-]+)")
+"""Celery's message for a `retry()` without an exception."""
 _CHUNK: Final = re.compile(r"\S+")
 _LINK_PATH: Final = re.compile(r"""(https?://[^\s/?#'"]*+)[/?#][^\s'"]+""", re.IGNORECASE)
 
@@ -95,6 +98,8 @@ def may_hide(end: TaskEnd) -> bool:
     """Return whether a run may have anything to hide. This is fast for most that do not."""
     if end.state in RETRIABLE:
         return False
+    if end.message and _has_exception_message(end):
+        return True
     return (
         "://" in end.message or "@" in end.message or not _ONLY_IDENTIFIERS.fullmatch(end.arguments)
     )
@@ -135,8 +140,11 @@ def hide_arguments(
         # An errback is recognized by this ID, which need not be a UUID.
         shown = shown.replace(MASKED, parent, 1) if shown.startswith(MASKED, 1) else shown
     message = end.message
-    if _has_own_message(end) and (private or not label):  # unless `keep_arguments=True`
-        message = _without_words(message, set(words_of(private)).difference(words_of(shown)))
+    if message and _has_own_message(end) and (private or not label):  # unless `keep_arguments=True`
+        if _has_exception_message(end):
+            message = f"{status_in(message)} {MASK}".lstrip()
+        else:
+            message = _without_words(message, set(words_of(private)).difference(words_of(shown)))
     if shown == private and message == end.message:
         return end if whole is None else replace(end, kept=encode(""))
     text = end.arguments if message == end.message else f"{end.arguments} {end.message}"
@@ -149,6 +157,18 @@ def _has_own_message(end: TaskEnd) -> bool:
     if end.state is EndState.RETRY:
         return end.error not in REQUEUE_ERRORS.values()
     return end.state is EndState.IGNORED and end.message != REPLACED_TEXT
+
+
+def _has_exception_message(end: TaskEnd) -> bool:
+    """Return whether a retry has the text of an exception, which may quote any of the task's data.
+
+    A reason for `Reject` is written for operators, and so is a note without an exception.
+    """
+    return (
+        end.state is EndState.RETRY
+        and end.error not in ("", "Reject", *REQUEUE_ERRORS.values())
+        and not _BARE_RETRY.fullmatch(end.message)
+    )
 
 
 def _without_words(message: str, hidden: set[bytes]) -> str:

@@ -145,4 +145,3 @@ class ScannedChords(msgspec.Struct, frozen=True, array_like=True):
     after: int  #: the message ID up to which the shard has been read
     span: int  #: an estimate of the range of IDs that the next step can cover
     is_complete: bool
-    cluster: str = ""  #: the cluster's ID, which a restore changes

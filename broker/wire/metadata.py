@@ -63,6 +63,7 @@ class Welcome(Answer, frozen=True, tag=1):
     #: abandoned may have moved the session away in between.
     arrival: int = 0
     enabled: int = 0  #: the feature level that the cluster has enabled; 0: not sent
+    cluster: str = ""  #: the cluster's ID, which a restore changes; "": not sent
 
 
 class Denied(Answer, frozen=True, tag=2):

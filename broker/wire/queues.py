@@ -128,6 +128,7 @@ class MessageDelivery(Answer, frozen=True, tag=6):
     may_decline: bool = False  #: the consumer may respond with `DeclineMessage`
     has_backlog: bool = False  #: more messages are ready in the queue
     may_buffer: bool = False  #: no limit is affected if the message waits in the client
+    may_mark: bool = False  #: the shard supports `Outcome.MARK` and `Outcome.UNMARK`
 
 
 class CreditConsumer(ClientOperation, frozen=True, tag=6):
@@ -189,6 +190,7 @@ class Fetched(Answer, frozen=True, tag=7):
     is_counted: ClassVar[bool] = False
     is_unique: ClassVar[bool] = False
     may_decline: ClassVar[bool] = False
+    may_mark: ClassVar[bool] = False
     seq: int
     shard: int
     queue: int
@@ -211,6 +213,12 @@ class Outcome(IntEnum):
     RELEASE = 3  #: return the message as undelivered, because the application never saw it
     BEGUN = 4  #: the task started and must not be rerun; frees a slot in the prefetch window
     ENDED = 5  #: the started task finished, so remove the message
+    MARK = 6
+    """Like `BEGUN`, for a task that starts only after the response, so rates do not count it yet.
+
+    The response lists any of the messages that the session no longer has.
+    """
+    UNMARK = 7  #: the marked task has not started, so requeue it if the session ends
 
 
 class Ending(IntEnum):
@@ -468,6 +476,8 @@ class Browse(ClientOperation, frozen=True, tag=26):
 
     Nodes before 0.4.0 ignore it.
     """
+    whole: bool = False
+    """Reply with a `PayloadPage` of the messages in `ids`. Nodes before 0.6.0 ignore it."""
 
 
 class FindTasks(ClientOperation, frozen=True, tag=27):
@@ -595,7 +605,18 @@ UNROUTABLE_TASKS: Final = "celery.unroutable"
 FAILED_TASKS: Final = "celery.failed"
 """Queue in which workers store permanently failed Celery tasks. It has no consumers."""
 
-OPERATOR_QUEUES: Final = frozenset({FAILED_TASKS, UNROUTABLE_TASKS})
+LOST_TASKS: Final = "celery.lost"
+"""Queue in which workers keep the tasks that were lost with their process or worker."""
+
+KEPT_QUEUES: Final = (LOST_TASKS, FAILED_TASKS)
+
+LOST_REASON: Final = "lost"
+OVERSIZED_REASON: Final = "oversized"
+"""The `x-death` reasons of a lost task, and of a failure that is too large for the task history."""
+
+LOST_OUTCOME: Final = "A lost task may have finished, run partly, or never started."
+
+OPERATOR_QUEUES: Final = frozenset({*KEPT_QUEUES, UNROUTABLE_TASKS})
 """The queues whose tasks run only if an operator redrives them."""
 
 
@@ -817,6 +838,13 @@ class PageView(msgspec.Struct, frozen=True, kw_only=True):
     looked: int = 0  #: number of messages scanned, including those that were filtered out
 
 
+class PayloadPage(msgspec.Struct, frozen=True, kw_only=True):
+    """The whole messages among the first `looked` IDs of a `Browse`."""
+
+    payloads: list[tuple[int, bytes]]  #: (message ID, payload)
+    looked: int
+
+
 class BrowseQuestion(msgspec.Struct, frozen=True, array_like=True):
     """The query that `Browse` sends to the queue's shard."""
 
@@ -832,6 +860,7 @@ class BrowseQuestion(msgspec.Struct, frozen=True, array_like=True):
     preview: int
     key: str = ""
     brief: bool = False
+    whole: bool = False
 
 
 class CountQuestion(msgspec.Struct, frozen=True, array_like=True):

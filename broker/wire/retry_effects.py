@@ -29,6 +29,10 @@ class RetryEffects(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []  #: reasons why the retries cannot complete a workflow
     repeated_steps: dict[str, int] = {}  #: with `workflow`, the next steps that were already sent
 
+    def errback_status(self) -> str:
+        """Complete the sentence "The errbacks ...", for a task that is skipped because of them."""
+        return f"have run ({', '.join(self.errbacks)})" if self.errbacks else "are unknown"
+
     def lines(self) -> list[str]:
         """Describe the effects for a terminal."""
         lines = []

@@ -131,6 +131,10 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Ready messages from the last day, if this is `celery.failed` with at least 100 ready
     messages and without a TTL or length limit. Otherwise 0.
     """
+    lost_names: tuple[str, ...] = ()
+    """The distinct task names of the oldest messages, if this is `celery.lost`. An empty name at
+    the end stands for the messages that were not read.
+    """
     is_partial: bool = False
     """The queue's leader was queried but did not report. The counts are then those of a replica,
     which may lag, or zeros if the responding node has none.

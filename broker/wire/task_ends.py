@@ -51,6 +51,7 @@ STATE_NAMES: Final = tuple(state.name.lower() for state in EndState)
 """State names for display and JSON, indexed by state number."""
 FAILED: Final = (EndState.FAILURE, EndState.REJECTED, EndState.LOST)
 """The states of a permanently failed task."""
+FAILED_NAMES: Final = tuple(STATE_NAMES[state] for state in FAILED)
 STOPPED: Final = (*FAILED, EndState.REVOKED, EndState.MERGED, EndState.IGNORED, EndState.EXPECTED)
 """The states in which a task can end its workflow early."""
 RETRIABLE: Final = (*FAILED, EndState.EXPECTED)
@@ -121,6 +122,14 @@ class TaskEnd(msgspec.Struct, array_like=True, gc=False):
         return self.kept if isinstance(self.kept, KeptMessage) else None
 
 
+class ResultPlace(IntEnum):
+    """What an erasure can do with the result of a run."""
+
+    SEARCHABLE = 0  #: also if no result was stored, or if the worker does not report this
+    UNREADABLE = 1  #: in RaftMQ, with a custom serializer or compression; it can only be deleted
+    ELSEWHERE = 2  #: in another result backend, or under a `global_keyprefix`
+
+
 class RunReport(TaskEnd, array_like=True, gc=False):
     """A run record with instructions for the node that logs it, which older nodes ignore."""
 
@@ -130,6 +139,7 @@ class RunReport(TaskEnd, array_like=True, gc=False):
 
     That is the `shadow` name, or everything with `keep_arguments=True`.
     """
+    result: ResultPlace = ResultPlace.SEARCHABLE  #: stays in the history, for erasures
 
 
 CRASHED: Final = "crashed"
@@ -203,6 +213,21 @@ def decode_end(data: bytes) -> TaskEnd | None:
     ):
         return None
     return record
+
+
+def with_result_place(end: TaskEnd, place: ResultPlace) -> TaskEnd:
+    """Return a run record that also encodes where its result is, unless that is the default."""
+    if not place:
+        return end
+    report = RunReport(*msgspec.structs.astuple(end))
+    report.result = place
+    return report
+
+
+def result_place_of(data: bytes) -> ResultPlace:
+    """Return where the result of an encoded run is."""
+    report = decode_report(data)
+    return ResultPlace.SEARCHABLE if report is None else report.result
 
 
 def decode_report(data: bytes) -> RunReport | None:

@@ -15,7 +15,7 @@ from urllib.request import urlopen
 
 from celery import Celery
 
-from raftmq import Hold, safe_defaults
+from raftmq import Hold
 
 URL = os.environ.get(
     "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
@@ -27,7 +27,6 @@ def by_account(name, args, kwargs, options, task=None, **more):
 
 
 app = Celery("api_limits", broker=URL, backend=URL)
-safe_defaults(app)
 app.conf.task_default_queue = "bank"
 app.conf.task_routes = [by_account]
 

@@ -21,7 +21,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engin
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from sqlalchemy.schema import CreateTable
 
-from raftmq import async_task, safe_defaults
+from raftmq import async_task
 from raftmq.aio import resource
 
 URL = os.environ.get(
@@ -33,7 +33,6 @@ DATABASE = os.environ.get(
 )
 
 app = Celery("async_tasks", broker=URL, backend=URL)
-safe_defaults(app)
 
 
 class Base(DeclarativeBase):
@@ -65,7 +64,9 @@ async def database() -> AsyncIterator[AsyncEngine]:
         await engine.dispose()
 
 
-@app.task(autoretry_for=(httpx.TransportError,), retry_backoff=True, soft_time_limit=30)
+@app.task(
+    acks_late=True, autoretry_for=(httpx.TransportError,), retry_backoff=True, soft_time_limit=30
+)
 @async_task
 async def fetch(name: str) -> None:
     client = await http()

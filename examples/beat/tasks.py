@@ -14,14 +14,11 @@ import os
 from celery import Celery
 from celery.schedules import crontab
 
-from raftmq import safe_defaults
-
 URL = os.environ.get(
     "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
 )
 
 app = Celery("beat_example", broker=URL, backend=URL)
-safe_defaults(app)
 app.conf.update(
     beat_scheduler="raftmq",
     raftmq_beat={"ttl": 3.0},

@@ -13,14 +13,13 @@ import time
 
 from celery import Celery
 
-from raftmq import app_cache, safe_defaults
+from raftmq import app_cache
 
 URL = os.environ.get(
     "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
 )
 
 app = Celery("cache", broker=URL, backend=URL)
-safe_defaults(app)
 
 prices = app_cache(app, "example orders")
 

@@ -1,10 +1,10 @@
-"""A minimal Celery application that uses the recommended configuration.
+"""A minimal Celery application with RaftMQ as its broker and result backend.
 
     celery -A examples.celery_app.tasks worker --loglevel INFO
     python -m examples.celery_app.send
 
-With `safe_defaults`, a task is redelivered if its worker crashes. RaftMQ has no visibility timeout,
-so even a task that runs for hours is not redelivered while its worker is alive.
+If its worker crashes, a task fails and is kept until you retry it. `add` is safe to repeat, so it
+has `acks_late`, and runs again by itself.
 """
 
 from __future__ import annotations
@@ -13,17 +13,14 @@ import os
 
 from celery import Celery
 
-from raftmq import safe_defaults
-
 URL = os.environ.get(
     "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
 )
 
 app = Celery("example", broker=URL, backend=URL)
-safe_defaults(app)
 
 
-@app.task
+@app.task(acks_late=True)
 def add(x: int, y: int) -> int:
     """Add two numbers. The result appears in the worker's log."""
     return x + y

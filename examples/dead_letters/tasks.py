@@ -20,18 +20,17 @@ from celery import Celery
 from celery.exceptions import Reject
 from kombu import Exchange, Queue
 
-from raftmq import safe_defaults
-
 URL = os.environ.get(
     "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
 )
 SUPPLIER = Path(os.environ.get("SUPPLIER_FILE", "/tmp/supplier-is-back"))
 
 app = Celery("dead_letters", broker=URL, backend=URL)
-safe_defaults(app)
 
 dead = Exchange("supply.dead", type="fanout")
 app.conf.update(
+    task_acks_late=True,
+    task_reject_on_worker_lost=True,
     task_acks_on_failure_or_timeout=False,
     task_default_queue="supply",
     task_queues=[

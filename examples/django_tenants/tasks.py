@@ -22,13 +22,12 @@ from celery import Celery
 from celery.signals import before_task_publish
 from django.apps import apps
 
-from raftmq import safe_defaults, unique
+from raftmq import unique
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "examples.django_tenants.settings")
 
 app = Celery("tenants")
 app.config_from_object("django.conf:settings", namespace="CELERY")
-safe_defaults(app)
 
 tenant: ContextVar[str | None] = ContextVar("tenant", default=None)
 

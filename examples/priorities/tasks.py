@@ -14,14 +14,11 @@ import os
 
 from celery import Celery
 
-from raftmq import safe_defaults
-
 URL = os.environ.get(
     "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
 )
 
 app = Celery("priorities", broker=URL, backend=URL)
-safe_defaults(app)
 app.conf.task_default_queue = "by_priority"
 
 

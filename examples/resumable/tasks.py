@@ -15,14 +15,13 @@ from typing import Any
 
 from celery import Celery
 
-from raftmq import resumable, safe_defaults
+from raftmq import resumable
 
 URL = os.environ.get(
     "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
 )
 
 app = Celery("resumable", broker=URL, backend=URL)
-safe_defaults(app)
 
 
 def read_page(number: int) -> int:

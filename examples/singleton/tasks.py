@@ -15,14 +15,13 @@ import time
 
 from celery import Celery
 
-from raftmq import safe_defaults, singleton
+from raftmq import singleton
 
 URL = os.environ.get(
     "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
 )
 
 app = Celery("singleton", broker=URL, backend=URL)
-safe_defaults(app)
 
 
 class Account:

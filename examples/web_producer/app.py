@@ -22,7 +22,7 @@ from wsgiref.simple_server import make_server
 from celery import Celery
 from kombu.exceptions import OperationalError
 
-from raftmq import publish_together, safe_defaults
+from raftmq import publish_together
 
 URL = os.environ.get(
     "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
@@ -30,7 +30,6 @@ URL = os.environ.get(
 BODY_BYTES_MAX = 1 << 20
 
 app = Celery("web_producer", broker=URL, backend=URL)
-safe_defaults(app)
 app.conf.task_default_queue = "web_orders"
 
 

@@ -1,7 +1,4 @@
-"""Celery settings that prevent task loss when a worker crashes.
-
-docs/reference/celery.md explains the purpose and cost of each setting.
-"""
+"""`safe_defaults`, which turns on late acknowledgment for all tasks of an application."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ _UNSET = object()
 
 
 def safe_defaults(app: Any, *, keep_failed: bool = False) -> None:
-    """Configure a Celery application so that a worker crash does not lose tasks.
+    """Configure a Celery application so that the tasks of a crashed worker run again.
 
     Workers acknowledge a task only after it finishes and reserve one task at a time. If the process
     that runs a task dies, the task is redelivered. Every publish waits for its confirm. A poison

@@ -50,7 +50,7 @@ from kombu_transport.reconnection import wait_until_stopping
 from kombu_transport.runtime.locks import get_lock_client
 from kombu_transport.worker.recording.ignored_results import is_result_ignored
 
-logger = logging.getLogger("kombu_transport.app.singleton")  # its released name
+logger = logging.getLogger(__name__)
 
 TRIES_HEADER: Final = "x-singleton-tries"
 """Header that counts how many times the task has been republished to wait for its lock."""

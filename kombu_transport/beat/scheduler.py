@@ -54,7 +54,7 @@ from kombu_transport.beat.sender import (
     RunSender,
     missed_deadline,
 )
-from kombu_transport.beat.standby import StandbyCheck, task_hashes
+from kombu_transport.beat.standby import StandbyCheck, call_hash, task_hashes
 from kombu_transport.beat.stored_runs import StoredRuns
 
 logger = get_logger(__name__)
@@ -90,7 +90,7 @@ class RaftMQScheduler(Scheduler):
         self.records = Records(self.options.name)
         self._queue = DueQueue(self._wakeup_time)
         self._sender = RunSender(self)
-        self._standby = StandbyCheck(app, self.options.name)
+        self._standby = StandbyCheck(app, self.options)
         self._has_campaigned = False
         self._agenda: Agenda | None = None  #: loaded after each election
         #: entries whose custom `is_due` returned false at the estimated time -> their `poll_us`
@@ -127,7 +127,7 @@ class RaftMQScheduler(Scheduler):
         On standby, the call returns within `STANDBY_S` seconds.
 
         Raises:
-            ScheduleConflict: The active scheduler belongs to another application, or the rows of
+            ScheduleConflict: The active scheduler has another `beat_schedule`, or the rows of
                 django-celery-beat have not been imported.
         """
         try:
@@ -221,6 +221,7 @@ class RaftMQScheduler(Scheduler):
             ignores_database=has_django_celery_beat(),
             timezone=zone_name(self.app.timezone) or "",
             task_hashes=task_hashes(self.app, entries.values())[:ENTRIES_MAX],
+            call_hashes=tuple(map(call_hash, list(entries.values())[:ENTRIES_MAX])),
         )
         try:
             describe(self.duties.client.results, self.options.name, description)

@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from broker.wire.status import excerpt
 from kombu_transport.check.application import is_own_url
-from kombu_transport.check.task_options import declares, is_annotated, own_tasks
+from kombu_transport.check.task_options import is_annotated, own_tasks
 from kombu_transport.config.checks import BACKEND_OPTIONS, BROKER_OPTIONS
 from kombu_transport.config.findings import SUBJECT_CHARS_MAX
 from kombu_transport.config.options import (
@@ -52,7 +52,7 @@ def check_promises(app: Any) -> list[Promise]:
         Promise("long_tasks", "There is no visibility timeout, and ETAs wait on disk.", tasks),
         Promise(
             "redelivery",
-            "A crashed worker's tasks are redelivered, and reach a final state.",
+            "A crashed worker's tasks run again, or fail and are kept.",
             [*tasks, *_check_redelivery(app, options)],
         ),
         Promise(
@@ -98,14 +98,6 @@ def _check_interruptions(app: Any) -> Iterator[str]:
 def _check_redelivery(app: Any, options: Options) -> Iterator[str]:
     if not options.crash_limit:
         yield _assign_option(app.conf, "crash_limit", Options().crash_limit)
-    tasks, overrides = own_tasks(app), []
-    for option in ("acks_late", "reject_on_worker_lost"):
-        is_set = app.conf[f"task_{option}"]
-        unsafe = [task for task in tasks if not getattr(task, option)]
-        if not is_set and (unsafe or not tasks):
-            yield f"{_assign(app.conf, f'task_{option}', True)}  # tasks must be idempotent"
-        overrides += [_override(t, option) for t in unsafe if is_set or declares(t, option)]
-    yield from overrides
 
 
 def _check_deploys(app: Any, options: Options) -> Iterator[str]:
@@ -121,7 +113,7 @@ def _check_triage(app: Any, options: Options) -> Iterator[str]:
             yield _override(task, "keep_arguments", None)
 
 
-def _override(task: Any, option: str, value: object = True) -> str:
+def _override(task: Any, option: str, value: object) -> str:
     where = "task_annotations" if is_annotated(task, option) else "the options"
     return f"{option}={value}  # in {where} of task {excerpt(task.name, SUBJECT_CHARS_MAX)!r}"
 

@@ -25,9 +25,6 @@ def check_safe_option(app: Any) -> Iterator[Finding]:
         if own_settings(conf).get(name, ...) is ...:
             yield report(Rule.SAFE_APPLIED, name)
     for option in ("acks_late", "reject_on_worker_lost"):
-        if not conf[f"task_{option}"]:
-            yield report(Rule.SAFE_OVERRIDDEN, f"task_{option}")
-            continue
         for task in own_tasks(app):
-            if not (getattr(task, option) or declares(task, option)):
+            if conf[f"task_{option}"] and not (getattr(task, option) or declares(task, option)):
                 yield report(Rule.SAFE_TOO_LATE, f"task {task.name!r}")

@@ -76,6 +76,9 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     delivery limit on the queue takes precedence. 0 disables the limit.
     """
 
+    keep_failed: bool = False
+    """Whether a worker keeps every permanently failed Celery task in the queue `celery.failed`."""
+
     unknown_task_wait: float = 3600.0
     """How long a Celery task waits for a deploy if no connected worker has registered it or accepts
     its arguments. It then fails. The default covers a deploy and its rollback. At most 31 days.

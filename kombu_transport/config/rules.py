@@ -95,17 +95,11 @@ class Rule(Enum):
         "twice, so it must be idempotent.",
         case="a setting that `safe_defaults=1` provides",
     )
-    SAFE_OVERRIDDEN = Difference(
-        Level.WARNING,
-        "The application turns this off, which takes precedence over `safe_defaults=1`, so a crash "
-        "can lose a running task. Set it to `True`, or remove the option from the URL.",
-        case="`safe_defaults=1` with `task_acks_late` or `task_reject_on_worker_lost` turned off",
-    )
     SAFE_TOO_LATE = Difference(
         Level.WARNING,
         "`safe_defaults=1` does not apply to a task that was used before the broker URL was set, "
-        "so a crash can lose it. Also put the URL in the environment variable `CELERY_BROKER_URL` "
-        "and, in a bundle, call `raftmq.register()` before defining tasks.",
+        "so it is acknowledged early. Also put the URL in the environment variable "
+        "`CELERY_BROKER_URL` and, in a bundle, call `raftmq.register()` before defining tasks.",
         case="a task that is bound before the URL with `safe_defaults=1` is set",
     )
     SAFE_IGNORED = Difference(

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from broker.client.scopes import request_with
 from broker.wire.keys import KEY
-from kombu_transport.runtime.tenants import request_with
 
 GROUP_ID: Final = "MessageGroupId"
 """The property that Amazon SQS applications use for the fairness key."""

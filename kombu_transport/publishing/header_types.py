@@ -53,7 +53,9 @@ _Description: TypeAlias = (
 )
 
 
-def describe_types(headers: dict[str, Any]) -> tuple[dict[str, Any], dict[str, _Description]]:
+def describe_header_types(
+    headers: dict[str, Any],
+) -> tuple[dict[str, Any], dict[str, _Description]]:
     """Return the headers to send and the `TYPES` property. The argument is not modified."""
     converted = headers
     types: dict[str, _Description] = {}
@@ -74,7 +76,7 @@ def describe_types(headers: dict[str, Any]) -> tuple[dict[str, Any], dict[str, _
     return converted, types
 
 
-def restore_types(headers: dict[str, Any], types: object) -> None:
+def restore_header_types(headers: dict[str, Any], types: object) -> None:
     """Convert headers back in place. `types` is the unvalidated value of the `TYPES` property.
 
     A header that no longer fits its description is left as it is. Raises any error of the decoder

@@ -5,14 +5,13 @@ from __future__ import annotations
 import sys
 from typing import Any, Final
 
-from broker.client.scopes import hidden_tenant, selected_schema
+from broker.client.scopes import hidden_tenant, request_with, selected_schema
 from broker.task_model.tenants import SCHEMA, SCOPE
 from broker.wire.unique import UNIQUE, UNIQUE_PREFIX
 from kombu_transport.envelope import DEDUPLICATION_ID
 from kombu_transport.publishing.sending import SENDING
 from kombu_transport.runtime.tenants import (
     chosen_schema,
-    request_with,
     scope_function,
     scope_of_call,
     tasks_keep_schemas,

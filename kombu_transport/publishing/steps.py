@@ -9,17 +9,15 @@ Applications on other brokers use this module too, so it must not import the res
 
 from __future__ import annotations
 
-import pickle
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from contextvars import ContextVar, Token
 from functools import wraps
 from hashlib import blake2b
 from typing import Any, Final
 from uuid import UUID, uuid4
 
-from kombu.utils import json
+from kombu_transport.publishing.digests import digest_of
 
 STEP_WINDOW_MS: Final = 600_000
 """Time for which a queue remembers a step until the cluster has enabled `Release.V0_5`."""
@@ -105,15 +103,6 @@ def drawing_from_steps(uuid: Callable[..., str], _: object) -> Callable[..., str
         return uuid(*args, **options) if (steps := current_steps()) is None else steps.draw()
 
     return draw
-
-
-def digest_of(content: object) -> str:
-    """Return a hash of signatures, or a random text if they cannot be serialized."""
-    with suppress(TypeError, ValueError, RecursionError):
-        return _hash(json.dumps(content).encode(), 16).hex()
-    with suppress(pickle.PicklingError, TypeError, AttributeError, RecursionError):
-        return _hash(pickle.dumps(content), 16).hex()
-    return uuid4().hex
 
 
 def _hash(data: bytes, size: int) -> bytes:

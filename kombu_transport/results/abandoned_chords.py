@@ -41,7 +41,6 @@ from kombu_transport.results.chord_watch import (
     ChordWatch,
     Ignored,
     Notes,
-    cluster_of,
 )
 from kombu_transport.runtime.client import link_of_app
 from kombu_transport.worker.finalizing.callback_context import task_context
@@ -182,7 +181,7 @@ class ChordSweep:
             return notes
         watch.renew()
         if notes.ignored:
-            cluster, left = cluster_of(backend.app), []
+            cluster, left = link_of_app(backend.app, "spare").client().io_thread().core.cluster, []
             is_body_done = self._is_body_done(watch, notes)
             counted = {str(part[1]) for part in self._parts(key)}
             for note in notes.ignored:

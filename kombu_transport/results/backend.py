@@ -24,7 +24,7 @@ from celery import states
 from celery._state import get_current_worker_task
 from celery.backends.asynchronous import AsyncBackendMixin
 from celery.backends.base import Backend, BaseKeyValueStoreBackend
-from celery.exceptions import BackendStoreError, Reject
+from celery.exceptions import BackendStoreError
 from celery.result import ResultSet
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
 
@@ -39,7 +39,7 @@ from broker.errors import (
     StorageFull,
     Unavailable,
 )
-from broker.task_model.status import RETURNED_FIELD, RUN_FIELD, UNSENT_FIELD
+from broker.task_model.status import CALL_FIELD, RETURNED_FIELD, RUN_FIELD, UNSENT_FIELD
 from kombu_transport import outages
 from kombu_transport import url as urls
 from kombu_transport.config.checks import check_backend_options, check_result_tls
@@ -84,9 +84,14 @@ from kombu_transport.runtime.progress import (
 from kombu_transport.runtime.retry_policy import SpaceWait, pause_s
 from kombu_transport.runtime.task_threads import acts_for_task
 from kombu_transport.runtime.thread_state import as_current_task
+from kombu_transport.worker.outcome.unsent_steps import Unreported
 from kombu_transport.worker.recording.fences import fencing_of
+from kombu_transport.worker.step_keys import HAS_FAILED, REDRIVEN_PROPERTY, continued_call
 
 logger = logging.getLogger(__name__)
+
+_PROOFS = {states.SUCCESS: HAS_RETURNED, states.FAILURE: HAS_FAILED}
+"""The request attributes that mark a state as the outcome of its run."""
 
 T = TypeVar("T")
 
@@ -300,7 +305,7 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
             return pause_s(self.retry_policy, error, lost, "the result backend", endless=True)
         except ResultsUnavailable as fault:
             if task is not None and task.acks_late:
-                raise Reject(fault, requeue=True) from error
+                raise Unreported(fault, requeue=True) from error
             raise
 
     def pause_s(self, error: Exception, lost: int) -> float:
@@ -391,8 +396,10 @@ class RaftMQBackend(ChordMixin, BaseKeyValueStoreBackend, AsyncBackendMixin):
         run = (getattr(request, "properties", None) or {}).get(RUN_PROPERTY)
         if run and request.id == task_id:  # `update_state` can target another task
             meta[RUN_FIELD] = [*run, getattr(request, "retries", None) or 0]
-            if state == states.SUCCESS and hasattr(request, HAS_RETURNED):
-                meta[RETURNED_FIELD] = True
+            if state in _PROOFS and hasattr(request, _PROOFS[state]):
+                meta[RETURNED_FIELD] = request.properties.get(REDRIVEN_PROPERTY, True)
+            if call := continued_call(request.properties, task_id):
+                meta[CALL_FIELD] = call
         # The request was built from a signature, so this task was never sent.
         if hasattr(request, "subtask_type"):
             meta[UNSENT_FIELD] = True

@@ -67,8 +67,7 @@ class ChordRepair:
         for task_id, part in offers.items():
             for position in gaps.pop(task_id):
                 repaired[position] = part
-        # Since 5.6, Celery revokes the members of a failed group body, so it cannot be repaired.
-        if gaps and body.get("subtask_type") != "group":
+        if gaps:
             self._start(body, repaired, gaps, ttl or KEEP_S)
         self.withdraw(list(offers))
         return repaired, list(gaps)

@@ -11,7 +11,6 @@ parts is a *note*, which is a line of JSON and optional data.
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import partial
 from hashlib import blake2b
 from operator import methodcaller
 from typing import Any, Final
@@ -22,16 +21,15 @@ from kombu import serialization
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import str_to_bytes
 
+from broker.client.scopes import request_with
 from broker.errors import RaftMQError
 from broker.task_model.chord_keys import KEY_FIELD, WATCH_KEY
 from broker.task_model.tenants import SCOPE
 from broker.wire.keys import KEY
-from broker.wire.live_tasks import ScanChords, ScannedChords
 from broker.wire.plain_values import plain
 from kombu_transport.publishing.chord_sends import SEND_ID, WATCHED
 from kombu_transport.results.chord_repair import KEEP_S
-from kombu_transport.runtime.client import link_of_app
-from kombu_transport.runtime.tenants import request_with, schema_headers, scope_of_call
+from kombu_transport.runtime.tenants import schema_headers, scope_of_call
 
 IMMEDIATELY_S: Final = 0.001
 """The time to live that deletes a chord. Ending it would leave a tombstone."""
@@ -64,7 +62,7 @@ class Ignored(Note, frozen=True):
 
     task_id: str
     parts: dict[str, str]  #: the name of each such part -> its task ID
-    cluster: str  #: see `cluster_of`
+    cluster: str  #: the ID of the broker's cluster, which a restore changes
 
 
 class Body(Note, frozen=True):
@@ -114,16 +112,6 @@ def _send_id(body: Any) -> str:
 def watch_prefix(broker_vhost: str) -> str:
     """Return the start of a watch's key. Applications can share results but not their queues."""
     return WATCH_KEY + blake2b(broker_vhost.encode(), digest_size=VHOST_CHARACTERS // 2).hexdigest()
-
-
-def cluster_of(app: Any) -> str:
-    """Return the ID of the broker's cluster, which a restore changes.
-
-    Raises:
-        PreconditionFailed: If the upgrade to 0.6.0 is not finalized.
-    """
-    step = link_of_app(app, "spare").client().call(partial(ScanChords, span=1), None)
-    return msgspec.convert(step, ScannedChords).cluster
 
 
 class ChordWatch:

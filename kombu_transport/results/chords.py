@@ -40,7 +40,7 @@ from broker.errors import (
     Unavailable,
 )
 from broker.task_model.chord_keys import KEY_FIELD
-from broker.task_model.links import REPAIRS_PART
+from broker.task_model.links import REPAIRS_PART, mark_chord_parts
 from broker.task_model.workflows import tasks_in
 from broker.wire.queues import DEATHS
 from kombu_transport import errors
@@ -55,7 +55,6 @@ from kombu_transport.results.chord_watch import (
     NEVER_S,
     OWNER_FIELD,
     ChordWatch,
-    cluster_of,
     is_watched,
     watch_prefix,
 )
@@ -72,6 +71,7 @@ from kombu_transport.worker.outcome.unsent_steps import (
     MAY_END_CHORD,
     MAY_WAIT_FOR_CHORD,
     ChordBlocked,
+    Unreported,
 )
 from kombu_transport.worker.step_keys import body_steps
 
@@ -136,10 +136,14 @@ class ChordMixin:
 
     @cached_property
     def broker_vhost(self) -> str | None:
-        """The virtual host of the application's tasks, or None with another broker."""
-        with suppress(Exception), self.app.connection_for_read() as connection:  # any transport's
+        """The virtual host of the application's tasks, or None with another broker.
+
+        Raises the errors of an invalid broker setting, because a guess would be cached.
+        """
+        # A producer need not have the library of another transport.
+        with suppress(ImportError), self.app.connection_for_read() as connection:
             if has_raftmq_transport(connection):
-                return urls.address_of(connection).vhost
+                return urls.address_of(connection, password="").vhost
         return None
 
     @cached_property
@@ -154,11 +158,13 @@ class ChordMixin:
     def sweep_chords(self) -> None:
         ChordSweep(self).run_if_due()
 
-    def note_ignored(self, group_id: str, body: Any, task_id: str, parts: dict[str, str]) -> None:
+    def note_ignored(
+        self, group_id: str, body: Any, task_id: str, parts: dict[str, str], cluster: str
+    ) -> None:
         """Let a sweep fail a chord for the parts that an ignored task leads to."""
         if is_watched(body) and self.sweep_period and self.broker_vhost is not None:
             watch = ChordWatch(self, self.get_key_for_chord(group_id))
-            watch.note_ignored(body, task_id, parts, cluster_of(self.app))
+            watch.note_ignored(body, task_id, parts, cluster)
 
     def _open_ttl(self) -> float:
         """Return the time to live of a chord that this process sends."""
@@ -386,10 +392,7 @@ class ChordMixin:
                 )
                 repair.withdraw([part_id])
                 continue
-            for task in tasks_in(body):  # any enclosing chord has failed too
-                if (options := task["options"]).get("chord"):
-                    ids = [options.get("group_id"), options["task_id"]]
-                    options["headers"] = {**(options.get("headers") or {}), REPAIRS_PART: ids}
+            mark_chord_parts(tasks_in(body))  # any enclosing chord has failed too
             for position in positions:
 
                 def report_part(results: Any, position: int = position, part: bytes = part) -> Any:
@@ -487,7 +490,9 @@ class ChordMixin:
                 parts = self._prepare_repair(group_id, body, parts, gaps)
             return [self._unpacked(part) for part in parts]
         header = result_from_tuple(saved, self.app)
-        self._read_members(header, key)
+        if failed := self._read_members(header, key):
+            parts = self.ensured(lambda results: results.chord_values(key))
+            self._use_retries(failed, self._prepare_repair(group_id, body, parts, gaps))
         with allow_join_result():
             joined: list[Any] = header.join_native(
                 timeout=self.app.conf.result_chord_join_timeout,
@@ -505,27 +510,47 @@ class ChordMixin:
             raise LookupError("the layout of the header's groups has expired")
         return None if saved is None else self.decode(saved)["result"]
 
-    def _read_members(self, header: Any, key: str) -> None:
-        """Read and cache the stored results of a header's tasks.
+    def _read_members(self, header: Any, key: str) -> list[tuple[Any, Any]]:
+        """Read and cache the results of a header's tasks, but return each failure with its task.
 
         The join then only waits for missing results. Otherwise its fixed timeout would have to
         cover reading all of them, and each member of a nested group would take a round trip.
         A result that has expired is taken from the chord's part.
         """
         missing: dict[str, list[Any]] = {}
+        failed: list[tuple[Any, Any]] = []
+
+        def add(member: Any, meta: Any) -> None:
+            if meta["status"] in states.PROPAGATE_STATES:
+                failed.append((member, meta))
+            else:
+                member._maybe_set_cache(meta)
+
         for members in chunked(leaf_results(header), KEYS_PER_OPERATION):
             keys = [self.get_key_for_task(member.id) for member in members]
             values = self.ensured(methodcaller("get_many", keys))
             for member, value in zip(members, values, strict=True):
                 if value is not None:
-                    member._maybe_set_cache(StoredState(member.id, value).decode_with(self))
+                    add(member, StoredState(member.id, value).decode_with(self))
                 else:
                     missing.setdefault(str(member.id), []).append(member)
         for part in self.ensured(methodcaller("chord_values", key)) if missing else ():
-            _, task_id, state, value = self.decode(part)
-            for member in missing.get(str(task_id), ()):
-                meta = {"task_id": task_id, "status": state, "result": value, "traceback": None}
-                member._maybe_set_cache(self.meta_from_decoded(meta))
+            meta = self._meta_of(part)
+            for member in missing.get(str(meta["task_id"]), ()):
+                add(member, meta)
+        return failed
+
+    def _use_retries(self, failed: list[tuple[Any, Any]], parts: list[bytes]) -> None:
+        """Cache the failed tasks' results, or those of their retries, which only `parts` have."""
+        metas = map(self._meta_of, parts)
+        retried = {str(e["task_id"]): e for e in metas if e["status"] == states.SUCCESS}
+        for member, meta in failed:
+            member._maybe_set_cache(retried.get(str(member.id), meta))
+
+    def _meta_of(self, part: bytes) -> Any:
+        _, task_id, state, value = self.decode(part)
+        meta = {"task_id": task_id, "status": state, "result": value, "traceback": None}
+        return self.meta_from_decoded(meta)
 
     def _prepare_repair(
         self, group_id: Any, body: Any, parts: list[bytes], gaps: list[str]
@@ -584,7 +609,7 @@ def _requeue_if_worker_is_stopping(cause: Exception) -> None:
     """Leave the chord to the next worker, if the running part is still unacknowledged."""
     task = get_current_worker_task()
     if task is not None and task.acks_late and is_draining():
-        raise Reject(cause, requeue=True) from cause
+        raise Unreported(cause, requeue=True) from cause
 
 
 def _is_shard_full(error: BackendStoreError) -> bool:

@@ -26,7 +26,7 @@ from broker.errors import NotFound, RaftMQError
 from broker.task_model import status
 from broker.task_model.dead_letters import QueueUse
 from broker.task_model.status import Evidence, Status
-from broker.wire.queues import FAILED_TASKS, removal_reason
+from broker.wire.queues import KEPT_QUEUES, removal_reason
 from kombu_transport.errors import ResultsUnavailable
 
 logger = logging.getLogger(__name__)
@@ -225,7 +225,7 @@ def find_removed_tasks(client: Client, task_ids: list[str]) -> dict[str, str]:
         unshown = (p for p in places if isinstance(p, Found) and (p.queue, p.id) not in shown)
         evidence[id] += [status.location_evidence(place.queue, place.state) for place in unshown]
         for removed in (place for place in places if isinstance(place, Removed)):
-            if removed.queue == FAILED_TASKS:  # nodes of 0.2.0 also report deleted dead letters
+            if removed.queue in KEPT_QUEUES:  # a deleted dead letter has run
                 continue
             evidence[id].append(status.removal_evidence(removed.ending))
             reasons[id] = removal_reason(removed.ending, removed.detail)

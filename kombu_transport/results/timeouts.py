@@ -13,6 +13,7 @@ from broker.client import Client
 from broker.client.queues.messages import Found
 from broker.client.queues.statuses import own_queues
 from broker.errors import RaftMQError
+from broker.wire.queues import KEPT_QUEUES
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.results.removed_tasks import BROWSED_MAX, unfinished_ids
 
@@ -41,6 +42,7 @@ def _why_waiting(client: Client, result: Any) -> str:
 
     traced = client.trace_tasks(list(islice(unfinished_ids(result), BROWSED_MAX)), timeout=left_s())
     places = [each for found in traced.values() for each in found if isinstance(each, Found)]
+    places = [each for each in places if each.queue not in KEPT_QUEUES]
     if not (waiting := [each for each in places if each.state in ("ready", "scheduled")]):
         return ""
     queue = waiting[0].queue

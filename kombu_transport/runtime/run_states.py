@@ -73,6 +73,7 @@ class Event(IntEnum):
     FINALIZE = auto()
     # The finalizer
     DEFER = auto()
+    DEAD_LETTER = auto()  #: like `DROP`, but it replaces an early acknowledgment
     FINALIZED = auto()
     PASS_ON = auto()
     ADOPTED = auto()  #: a run of an earlier delivery has taken over this one
@@ -102,6 +103,11 @@ class RunState(NamedTuple):
     def is_active(self) -> bool:
         """Whether the run has started, and the pool has not reported its end."""
         return self.phase in _ACTIVE
+
+    @property
+    def has_left_pool(self) -> bool:
+        """Whether the run has ended, or will not start."""
+        return self.phase > Phase.STOPPING
 
     @property
     def is_taken_over(self) -> bool:
@@ -180,6 +186,7 @@ _ROWS: Final[tuple[tuple[tuple[Phase, ...], tuple[Event, ...], Row], ...]] = (
         Row(Phase.FINALIZING),
     ),
     ((Phase.FINALIZING,), (Event.DEFER,), Row(None, (Effect.KEEP, Effect.FREE_SLOT))),
+    ((Phase.FINALIZING,), (Event.DEAD_LETTER,), Row(None, (), Settlement.DROP)),
     ((Phase.FINALIZING,), (Event.FINALIZED,), Row(Phase.FINALIZED, _SETTLE)),
     ((Phase.FINALIZING,), (Event.PASS_ON,), Row(Phase.FINALIZED, _SETTLE, Settlement.RELEASE)),
     ((Phase.FINALIZING,), (Event.ADOPTED,), Row(Phase.FINALIZED, (Effect.KEEP,))),

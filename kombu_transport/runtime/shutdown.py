@@ -25,8 +25,8 @@ from amqp.exceptions import IrrecoverableConnectionError
 
 from kombu_transport.runtime import shared_memory
 
-RESULT_READ_S = 5.0
-"""Time for which a stopping worker waits for the rest of a pool process's message."""
+RESULT_READ_S = 0.5
+"""Time for which a worker's loop waits for the rest of a pool process's message."""
 _DRAINING = 2
 """The value of the shutdown flag that stops resumable tasks, but has no effect on other work."""
 
@@ -47,6 +47,11 @@ def is_stopping() -> bool:
     state = sys.modules.get("celery.worker.state")
     flags = (getattr(state, name, None) for name in ("should_stop", "should_terminate"))
     return is_shutting_down() or any(flag is not None and flag is not False for flag in flags)
+
+
+def is_shutdown_warm() -> bool:
+    """Return whether this worker is shutting down, and waits for every task that it has started."""
+    return is_stopping() and sys.modules["celery.worker.state"].should_terminate is None
 
 
 def is_draining() -> bool:
@@ -102,45 +107,56 @@ def abort_if_shutting_down() -> None:
 
 
 def keeping_sent_jobs(flush: Callable[..., None] | None, _: object) -> Callable[..., None]:
-    """Wrap the prefork pool's `flush` so that a warm shutdown waits for every task that runs.
+    """Wrap the prefork pool's `flush`, so that the pool tracks every task that runs.
 
-    Celery forgets a job that a pool process has been sent but has not accepted yet. The process
-    runs it anyway and waits 30 s for its result to be read, and the task is then redelivered.
+    Celery forgets the jobs that no process has accepted yet, but one that was sent runs anyway.
+    After a reconnection, it would have no time limit and block other tasks. In a warm shutdown, its
+    process would wait 30 s for the result to be read. There, the unsent jobs are returned to their
+    queues once the pool has stopped, so it must remember them too.
     """
 
     def flush_unsent(*args: Any, **options: Any) -> None:
-        state, pool = sys.modules["celery.worker.state"], getattr(flush, "__self__", None)
-        is_warm = is_stopping() and state.should_terminate is None
-        jobs: list[Any] = list(getattr(pool, "_cache", {}).values()) if is_warm else []
-        sent = [job for job in jobs if job._write_to is not None and not job._accepted]
-        for job in sent:
+        pool, is_warm = getattr(flush, "__self__", None), is_shutdown_warm()
+        is_cold = is_stopping() and not is_warm
+        jobs: list[Any] = [] if is_cold else list(getattr(pool, "_cache", {}).values())
+        unaccepted = [job for job in jobs if not job._accepted and (is_warm or _is_sent(job))]
+        for job in unaccepted:
             job._accepted = True
         try:
             if flush is not None:
                 flush(*args, **options)
         finally:
-            for job in sent:
+            for job in unaccepted:
                 job._accepted = job._time_accepted is not None
+                if is_warm and not job._accepted:  # its process may have exited meanwhile
+                    job._cache[job._job] = job
 
     return flush_unsent
 
 
+def _is_sent(job: Any) -> bool:
+    return job._write_to is not None and bool(job._write_to._is_alive())
+
+
 def finishing_reads(receive: Callable[..., Iterator[None]], _: object) -> Callable[..., Any]:
-    """Wrap the prefork pool's result reader, which a stopping event loop would never resume."""
+    """Wrap the prefork pool's result reader, which Celery drops in the middle of a message if
+    the connection is lost. A stopping worker completes it by itself.
+    """
 
     @wraps(receive)
     def read_whole(self: Any, add_reader: Any, fd: int, *args: Any, **options: Any) -> Any:
         for _pause in receive(self, add_reader, fd, *args, **options):
-            if not (is_stopping() and _becomes_readable(fd)):
+            if is_stopping() or not wait_readable([fd], RESULT_READ_S):
                 yield
 
     return read_whole
 
 
-def _becomes_readable(fd: int) -> bool:
+def wait_readable(fds: list[int], timeout_s: float) -> list[int]:
     with selectors.DefaultSelector() as selector:
-        selector.register(fd, selectors.EVENT_READ)
-        return bool(selector.select(RESULT_READ_S))
+        for fd in fds:
+            selector.register(fd, selectors.EVENT_READ)
+        return [key.fd for key, _ in selector.select(timeout_s)]
 
 
 def is_handling_signal() -> bool:

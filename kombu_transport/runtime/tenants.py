@@ -18,9 +18,11 @@ from broker.client.scopes import (
     has_django_tenants,
     hidden_tenant,
     public_queries,
+    request_with,
     scope_of_schema,
     selected_schema,
     selected_tenant,
+    tenant_connection,
 )
 from broker.errors import ConfigError
 from broker.task_model.tenants import SCHEMA, SCOPE
@@ -107,8 +109,7 @@ def marking_left_over() -> Iterator[None]:
         yield
     finally:
         if chosen_schema() not in (None, None if before is None else chosen_schema(before)):
-            alias = sys.modules["django_tenants.utils"].get_tenant_database_alias()
-            connection = sys.modules["django.db"].connections[alias]
+            connection = tenant_connection()
             connection.tenant = tenant = copy.copy(connection.tenant)
             vars(tenant)[_LEFT_OVER] = id(tenant)
 
@@ -137,15 +138,6 @@ def delivered_scope(app: Any, headers: Mapping[str, Any]) -> Any:
     if SCOPE not in headers and SCHEMA not in headers and scope_function(app) is selected_schema:
         return None
     return scope_of_call(app, headers)
-
-
-def request_with(header: str) -> Any:
-    """Return the request of the innermost running or finalized task with a header, or None."""
-    tasks = getattr(sys.modules.get("celery._state"), "_task_stack", None)  # Celery is optional
-    for task in reversed(tasks.stack) if tasks else ():
-        if header in (task.request.headers or ()):
-            return task.request
-    return None
 
 
 def uses_schemas() -> bool:

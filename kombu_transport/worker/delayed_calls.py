@@ -13,6 +13,11 @@ from contextlib import nullcontext, suppress
 logger = logging.getLogger(__name__)
 
 
+def retry_delay_s(failures: int) -> float:
+    """Return how long to wait after this many failed attempts."""
+    return (0.1, 1.0, 5.0)[min(failures, 3) - 1]
+
+
 class DelayedCalls:
     """A timer that runs calls in the background: in sequence, unless it may use several `threads`.
 

@@ -21,6 +21,7 @@ from kombu_transport.runtime.task_threads import marking_task_threads
 from kombu_transport.runtime.thread_parents import submitting_with_parent
 from kombu_transport.runtime.which_broker import is_raftmq_app
 from kombu_transport.worker.bootsteps.control_queue import naming_uniquely
+from kombu_transport.worker.canvas.counted_chords import tolerating_recounts
 from kombu_transport.worker.canvas.django_chords import counting_until_finished, keeping_counter
 from kombu_transport.worker.canvas.follow_ups import (
     calling_errbacks_once,
@@ -29,8 +30,19 @@ from kombu_transport.worker.canvas.follow_ups import (
     retrying_reliably,
     retrying_until_sent,
 )
+from kombu_transport.worker.canvas.group_bodies import sparing_group_body
 from kombu_transport.worker.canvas.redis_chords import counting_until_ended
-from kombu_transport.worker.execution.dead_processes import reading_last_messages
+from kombu_transport.worker.execution.cold_shutdown import (
+    flushing_without_blocking,
+    returning_unaccepted,
+    settling_ended_tasks,
+    waking_for_results,
+)
+from kombu_transport.worker.execution.dead_processes import (
+    counting_without_shared_lock,
+    reading_last_messages,
+    skipping_exited,
+)
 from kombu_transport.worker.execution.time_limits import postponing_in_outage
 from kombu_transport.worker.finalizing.final_states import keeping_later_outcome
 from kombu_transport.worker.monitoring.report import uses_raftmq
@@ -99,13 +111,38 @@ WORKER_PATCHES: Final = (
         noting_shutdown,
         "A resumable task must also stop when a control command shuts its worker down.",
     ),
+    Patch(
+        "celery.worker.worker:WorkController.stop",
+        draining,
+        "A resumable task must stop in a restart, which sends no signal yet.",
+    ),
+    Patch(
+        "celery.worker.worker:WorkController.wait_for_soft_shutdown",
+        lambda wait, root: draining(only_with_raftmq(settling_ended_tasks)(wait, root), root),
+        "A resumable task must stop in a soft shutdown, and a task that has ended is not killed.",
+    ),
+    Patch(
+        "celery.worker.worker:sleep",
+        waking_for_results,
+        "A task that ends during a soft shutdown would be killed, and run again.",
+    ),
+    Patch(
+        "celery.concurrency.asynpool:ResultHandler._flush_outqueue",
+        flushing_without_blocking,
+        "A stopping worker would wait forever for the rest of a killed process's message.",
+    ),
+    Patch(
+        "celery.concurrency.asynpool:AsynPool.join",
+        returning_unaccepted,
+        "A task that has a start mark, but that no process has started, would count as lost.",
+    ),
     *(
         Patch(
-            f"celery.worker.worker:WorkController.{method}",
-            draining,
-            "A resumable task must stop in a soft shutdown or a restart, which send no signal yet.",
+            f"celery.backends.{backend}.on_chord_part_return",
+            only_with_raftmq(tolerating_recounts),
+            "A part that is counted again after a crash would call its chord's errbacks.",
         )
-        for method in ("wait_for_soft_shutdown", "stop")
+        for backend in ("base:BaseKeyValueStoreBackend", "gcs:GCSBackend")
     ),
     Patch(
         "celery.canvas:uuid",
@@ -121,6 +158,11 @@ WORKER_PATCHES: Final = (
         "celery.backends.base:Backend.mark_as_done",
         ending_successors,
         "The tasks that an `on_success` handler sends are not the task's successors.",
+    ),
+    Patch(
+        "celery.backends.base:Backend._handle_group_chord_error",
+        only_with_raftmq(sparing_group_body),
+        "A repaired chord could not run a body that is a group, whose tasks had been revoked.",
     ),
     Patch(
         "celery.backends.redis:RedisBackend.on_chord_part_return",
@@ -194,12 +236,22 @@ WORKER_PATCHES: Final = (
     Patch(
         "celery.concurrency.asynpool:ResultHandler._recv_message",
         finishing_reads,
-        "Before 5.7, a result that is half read at shutdown is lost, and delays the exit by 30 s.",
+        "A result that is half read at a reconnection is lost, and its process gets no more tasks.",
     ),
     Patch(
         "celery.concurrency.asynpool:AsynPool.on_partial_read",
         reading_last_messages,
         "If two pool processes die together, a task that has already run could be sent to a third.",
+    ),
+    Patch(
+        "billiard.pool:Pool._create_worker_process",
+        counting_without_shared_lock,
+        "A worker would hang if a hard time limit killed a process whose task had just ended.",
+    ),
+    Patch(
+        "celery.concurrency.asynpool:AsynPool._track_child_process",
+        skipping_exited,
+        "A worker would exit if it reconnected just after one of its processes had died.",
     ),
     Patch(
         "threading:Thread.start",
@@ -235,7 +287,7 @@ SESSION_PATCHES: Final = (
     Patch(
         "consumer:pool.flush",
         keeping_sent_jobs,
-        "A warm shutdown can run a task without acknowledging it, and then takes 30 s longer.",
+        "A reconnection or a warm shutdown can leave a task running that the pool has forgotten.",
     ),
 )
 """Installed each time a RaftMQ worker connects, even one without task tracking."""

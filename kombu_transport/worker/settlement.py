@@ -14,6 +14,7 @@ from amqp.exceptions import AMQPError
 from kombu.message import Message as KombuMessage
 
 from broker.client import Outcome
+from broker.client.queues.start_marks import StartMark
 from broker.errors import RaftMQError
 from broker.wire.queues import DEAD_LETTER, Ending
 from kombu_transport.message import Message
@@ -42,12 +43,23 @@ def report(message: Message, event: Event, *details: Any) -> bool:
     `details` are the arguments of a `HOLD` or a `DECLINE` for the channel.
     """
     with _lock:
-        if (step := advance(message.run_state, event)) is None:
+        if (step := advance(before := message.run_state, event)) is None:
             return False
         message.run_state, effects = step
     for effect in effects:
         _EFFECTS[effect](message, *details)
+    if not before.has_left_pool and step[0].has_left_pool:
+        message.lifecycle.gate.vacate(message)
+    if event is Event.HOLD:
+        message.lifecycle.gate.return_held(message, *details)
     return True
+
+
+def mark_start(message: Message, mark: StartMark) -> None:
+    """Request the start mark of a task with early acknowledgment; see `start_gate`."""
+    with _lock:
+        message.has_begun, message._state = True, "ACK"
+        message.channel.mark_start(message.delivery_tag, mark)
 
 
 def adopt_redelivery(running: Message, again: Message) -> None:
@@ -119,9 +131,9 @@ def _keep(message: Message) -> None:
 def _ack_early(message: Message) -> None:
     """Acknowledge a starting task, and have the broker track its run if it can."""
     with _lock:
+        _report_start(message)
         _keep(message)
         if not message.acknowledged:
-            _report_start(message)
             try:
                 KombuMessage.ack(message)
             except (AMQPError, RaftMQError) as error:
@@ -129,7 +141,7 @@ def _ack_early(message: Message) -> None:
 
 
 def _report_start(message: Message) -> None:
-    message.channel.start(message.delivery_tag)
+    message.channel.start(message.delivery)
 
 
 def _free_slot(message: Message) -> None:

@@ -167,14 +167,24 @@ class ExtendWorker(bootsteps.StartStopStep):
         if not self._is_raftmq:
             return
         from broker.client.session import discovered_nodes
+        from broker.errors import ConfigError
+        from broker.wire.queues import LOST_TASKS
         from kombu_transport.check.application import log_at_startup
+        from kombu_transport.config.options import parse
+        from kombu_transport.worker.failures.kept_tasks import NOT_CONSUMABLE
 
+        if LOST_TASKS in app.amqp.queues.consume_from:
+            raise ConfigError(NOT_CONSUMABLE)
         assert shared_memory.current is not None
         discovered_nodes.share(shared_memory.current.nodes, is_writer=True)
         log_at_startup(app, consumer)
         note_pool(consumer.pool)
         enable_read_ahead(app, consumer.prefetch_multiplier)
         _patch_worker(consumer)
+        if parse(app.conf.broker_transport_options).keep_failed:
+            from kombu_transport.worker.bootsteps.keep_failed import KeepFailedTasks
+
+            KeepFailedTasks(consumer)  # it has nothing to start or stop
 
     def start(self, consumer: Any) -> None:
         if self._is_raftmq:
@@ -210,6 +220,8 @@ class ExtendWorker(bootsteps.StartStopStep):
 
     def stop(self, consumer: Any) -> None:
         """Mark the connection as stopping on shutdown or connection loss."""
+        if hasattr(consumer, "raftmq"):
+            consumer.raftmq.gate.close()
         if uses_raftmq(consumer):
             connection_of(consumer).is_stopping = True
             if hasattr(consumer, "raftmq") and is_stopping():

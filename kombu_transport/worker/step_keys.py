@@ -4,21 +4,23 @@ A *call* is a task's first message, with the retries and replacements that conti
 and errbacks belong to the call, so they are sent once even if a rerun ends differently. A retry or
 a replacement belongs to the message that sends it, so a task can loop.
 
-Anything else that sends or redrives a message starts a new call.
+Anything else that sends or redrives a message starts a new call. So does a handler that requeues it
+after its run has had an outcome.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from hashlib import blake2b
 from typing import Any, Final
 
+from broker.client.results import Asked
 from broker.errors import RaftMQError, SessionExpired
+from broker.task_model.dead_letters import outcome_key
 from broker.task_model.workflows import TASK, parse_signature
-from broker.wire.queues import DEATHS
+from broker.wire.queues import DEATHS, MessageView
 from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.message import (
     FENCING_TOKEN,
@@ -27,6 +29,7 @@ from kombu_transport.message import (
     RUN_PROPERTY,
     Message,
 )
+from kombu_transport.publishing.broker_requests import original_id
 from kombu_transport.publishing.celery_wrappers import RETRY_OPTIONS
 from kombu_transport.publishing.chord_sends import SEND_ID
 from kombu_transport.publishing.steps import NOTE_PREFIX, NOTE_S, Steps
@@ -39,10 +42,11 @@ CALL_PROPERTY: Final = "raftmq_continues"
 It is not a header, because Celery copies those into every signature that is built from a request.
 """
 REDRIVEN_PROPERTY: Final = "raftmq_redriven"
-"""Set by the worker on a message that was redriven in place: the time in ms when it was parked."""
+"""Set by the worker on a message whose earlier call has ended: the time of that end in ms."""
 BEGAN: Final = "raftmq_began"
 """The request attribute with the time at which the task's function was called."""
 ERRBACKS_CALLED: Final = "errbacks_called"  #: a request attribute
+HAS_FAILED: Final = "raftmq_has_failed_permanently"  #: a request attribute
 TIMEOUT_S: Final = 5.0
 
 _CONTINUED: Final = "raftmq_continued"  #: the number of retries and replacements of a run
@@ -57,11 +61,7 @@ def has_message(context: Any) -> bool:
 def message_key(context: Any) -> str:
     """Return a name that all deliveries of a message share. It is also the key of their claim."""
     properties = context.properties
-    return _key_of(properties[QUEUE_PROPERTY], properties[RUN_PROPERTY][1], context.id)
-
-
-def _key_of(*message: object) -> str:
-    return "raftmq-outcome-" + blake2b(ascii(message).encode(), digest_size=16).hexdigest()
+    return outcome_key(properties[QUEUE_PROPERTY], properties[RUN_PROPERTY][1], context.id)
 
 
 def _sender_key(context: Any) -> str:
@@ -69,9 +69,13 @@ def _sender_key(context: Any) -> str:
 
 
 def _call_key(context: Any) -> str:
-    properties = context.properties
     if hasattr(context, _CONTINUED):  # it has gone on after a retry, so the task ends twice
         return f"{_sender_key(context)}/continued"
+    return _call_of_message(context)
+
+
+def _call_of_message(context: Any) -> str:
+    properties = context.properties
     match properties.get(CALL_PROPERTY):
         case [context.id, str(queue), str(call)]:
             # An exchange can copy a message to several queues, and each copy is a call.
@@ -79,6 +83,25 @@ def _call_key(context: Any) -> str:
             if not (is_copy or context.get(DEATHS) or REDRIVEN_PROPERTY in properties):
                 return call
     return _sender_key(context)
+
+
+def continued_call(properties: Mapping[str, Any], task_id: str) -> str | None:
+    """Return the call that a retry or replacement continues, or None for any other message."""
+    match properties.get(CALL_PROPERTY):
+        case [str(id), _, str(call)] if id == task_id:
+            return call
+    return None
+
+
+def is_call_of(context: Any, call: str | None) -> bool:
+    """Return whether a result of `continued_call` names the call of a run."""
+    return has_message(context) and call == _call_of_message(context)
+
+
+def call_of_kept(kept: MessageView) -> str:
+    """Return the call that a kept message has started or continued."""
+    first = outcome_key(kept.deaths[0]["queue"], original_id(kept), kept.task_id)
+    return continued_call(kept.properties, kept.task_id) or first
 
 
 def successor_steps(context: Any) -> Steps:
@@ -141,17 +164,22 @@ def call_options(context: Any) -> dict[str, Any]:
     return {CALL_PROPERTY: [context.id, context.properties[QUEUE_PROPERTY], _call_key(context)]}
 
 
-# --- messages that are redriven in place --------------------------------------------------
+# --- messages that are redriven or requeued in place --------------------------------------
 
 
 def note_parking(message: Message) -> None:
     """Record that a message may be parked. The broker redrives it as if it had been requeued."""
     with suppress(RaftMQError, BrokerUnavailable):
-        message.client.results.put_nowait(_note_key(message), b"%d" % _now_ms(), ttl=NOTE_S)
+        note_end_of_call(message)
+
+
+def note_end_of_call(message: Message) -> Asked[bool]:
+    """Start the write that makes a message's next delivery a new call."""
+    return message.client.results.put_nowait(_note_key(message), b"%d" % _now_ms(), ttl=NOTE_S)
 
 
 def detect_redrive(message: Message) -> bool:
-    """Set `REDRIVEN_PROPERTY` on a redelivered message that was or may have been parked.
+    """Set `REDRIVEN_PROPERTY` on a redelivered message whose call has or may have ended.
 
     Returns False if the delivery must not start, because its session has ended.
     """
@@ -168,7 +196,7 @@ def detect_redrive(message: Message) -> bool:
 
 def _note_key(message: Message) -> str:
     delivery = message.delivery
-    return NOTE_PREFIX + _key_of(delivery.queue, delivery.message.id, message.headers["id"])
+    return NOTE_PREFIX + outcome_key(delivery.queue, delivery.message.id, message.headers["id"])
 
 
 def _now_ms() -> int:

@@ -3,7 +3,7 @@
     python -m tests.bench.shapes --only chain-50,forget-group --rounds 5
     python -m tests.bench.shapes --write
 
-RaftMQ has the recommended configuration and 2 ms more per fsync. Redis persists nothing, and runs
+RaftMQ has late acknowledgement and 2 ms more per fsync. Redis persists nothing, and runs
 with the same Celery settings and with Celery's defaults. Needs Redis, a C compiler and `ss`.
 
 PostgreSQL has one synchronous standby and the same disk delay; see `shapes_app` for its settings.

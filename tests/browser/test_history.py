@@ -289,7 +289,7 @@ def test_bulk_retry_sends_each_failed_run_once(
 
         row.get_by_role("button", name="Retry 1…").click()
         dialog.get_by_role("heading", name="Retry 1 task?").wait_for()
-        dialog.get_by_text("Skipped: 7 already retried.").wait_for()
+        dialog.get_by_text("Skipped: 7 already retried or run again.").wait_for()
     assert shop.runs() == 115, "another virtual host"
 
 

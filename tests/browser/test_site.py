@@ -79,7 +79,7 @@ def test_home_page_opens_with_summary_configuration_and_dashboard(page: Any, sit
     summary, code = article.locator("p").first, article.locator("pre").first
     picture = article.get_by_alt_text("The dashboard")
     assert summary.inner_text().startswith("RaftMQ is a replicated message broker")
-    assert "safe_defaults=1" in code.inner_text()
+    assert "broker=URL, backend=URL" in code.inner_text()
     for width in (1280, 390):
         page.set_viewport_size({"width": width, "height": 800})
         top, middle, bottom = (part.bounding_box()["y"] for part in (summary, code, picture))

@@ -86,7 +86,7 @@ def test_failed_task_page_shows_runs_traceback_and_parents(open_page: Open, shop
     page = open_page(f"#/tasks?id=o-last&vhost={shop.vhost}")
     events = page.get_by_role("region", name="Timeline").get_by_role("listitem")
     events.first.wait_for()
-    assert events.count() == 6 and "TimeoutError: the bank is slow" in events.nth(2).inner_text()
+    assert events.count() == 6 and "TimeoutError: ***" in events.nth(2).inner_text()
     assert page.locator(".axis .ran").count() == 2
     assert page.get_by_text('raise KeyError("currency")').first.is_visible()
     page.get_by_role("list", name="Stages").get_by_role("link").first.click()

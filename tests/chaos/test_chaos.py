@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from tests.chaos.run import run
+from tests.chaos.tasks.options import BACKENDS, Options
 from tests.chaos.tasks.run import run as run_tasks
+from tests.chaos.tasks.workers import SLOTS
 
 
 @pytest.mark.slow
@@ -27,16 +29,24 @@ def test_locks_stay_safe_while_nodes_and_holders_are_killed_and_stopped(tmp_path
             break
 
 
+def check_tasks(folder: Path, options: Options, seconds: float) -> None:
+    report = run_tasks(folder, options, seconds=seconds, per_s=8)
+    print("\n".join(report.lines()))
+    assert not report.violations
+    assert report.kept, "the faults hit running tasks"
+
+
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.long
+@pytest.mark.timeout(600)
 def test_every_task_is_finalized_while_workers_and_nodes_are_killed(tmp_path: Path) -> None:
-    finished = killed = 0
-    for seed in count(3):  # a slow machine needs more than one round
-        report = run_tasks(tmp_path / str(seed), seconds=30, per_s=8, seed=seed)
-        print("\n".join(report.lines()))
-        assert not report.violations
-        finished += sum(report.ends.values())
-        killed += report.faults["workers killed"]
-        if finished > 50 and killed > 2:
-            break
+    check_tasks(tmp_path, Options(pool="prefork", grace=2), seconds=0)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("pool", SLOTS)
+def test_killed_task_is_neither_lost_nor_repeated(tmp_path: Path, pool: str, backend: str) -> None:
+    check_tasks(tmp_path, Options(pool=pool, backend=backend, grace=4), seconds=60)

@@ -6,13 +6,14 @@ import re
 from pathlib import Path
 
 BLOCK = re.compile(r"^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
-URL = re.compile(r"raftmqs?://[\w.,:]+(?://|(?=\?))(?:;raftmqs?://[\w.:]+//)*(\?[^\"'\s]*)?")
-SAFE = "safe_defaults=1"
+URL = re.compile(
+    r"raftmqs?://[\w.,:]+(?://|(?=\?)|(?<=127\.0\.0\.1)(?=\"))(?:;raftmqs?://[\w.:]+//)*(\?[^\"'\s]*)?"
+)
 
 
 def with_url(text: str, url: str) -> str:
-    """Point an example at the cluster of `url`, and keep its option for the safe defaults."""
-    return URL.sub(lambda old: f"{url}?{SAFE}" if SAFE in old[0] else url, text)
+    """Point an example at the cluster of `url`."""
+    return URL.sub(lambda _: url, text)
 
 
 def programs(page: Path) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -26,10 +27,12 @@ from raftlog.store.store import Identity, LmdbStore
 from raftlog.store_errors import StoreFailed
 from raftlog.write import GroupWrite
 from tests.end_to_end.disks import DISK_OF_ONE_BYTES, fill_disk, small
+from tests.end_to_end.http_calls import done as post_done
 from tests.end_to_end.traffic import queue_named
 from tests.kombu_transport.results.support import app_on_cluster, worker_of
 from tests.support import results_app as tasks
-from tests.support.cluster import Cluster, eventually
+from tests.support.celery_worker import WORKERS
+from tests.support.cluster import Cluster, eventually, python_environment
 from tests.support.commands import raftmq
 from tests.support.entry_points import entry_points_installed
 
@@ -261,14 +264,45 @@ def test_full_single_node_reports_why_it_rejects_messages(tmp_path: Path) -> Non
             assert "room" not in raftmq("doctor", "--url", cluster.url, cwd=tmp_path).stdout
 
 
-def test_purge_of_full_cluster_reports_tasks_that_may_get_no_final_state(tmp_path: Path) -> None:
+def test_removals_in_full_cluster_report_tasks_that_may_get_no_final_state(tmp_path, caplog):
     with small_stores(tmp_path, 1) as cluster:
         cluster.wait_ready()
+        (node,) = cluster.nodes
 
-        def purge():
-            words = ("queue", "purge", "celery", "--yes", "--json", "--url", cluster.url)
-            done = raftmq(*words, cwd=tmp_path)
-            return done.returncode, json.loads(done.stdout).get("unfinalized", 0) > 0
+        def command(*words):
+            done = raftmq(*words, "--yes", "--json", "--url", cluster.url, cwd=tmp_path)
+            return done.returncode == 1, json.loads(done.stdout).get("unfinalized", 0) > 0
+
+        def post(path, body):
+            seen = post_done(node, "POST", path, body)
+            return seen.get("incomplete", False), seen.get("unfinalized", 0) > 0
+
+        def celery(*words):
+            # In this process, it would use whichever application an earlier test has left current.
+            line = [sys.executable, "-m", "celery", "--broker", cluster.url, *words, "-f"]
+            done = WORKERS.run(line, cwd=tmp_path, env=python_environment(), timeout=60)
+            return done.returncode == 1, "not finalized yet" in done.stdout + done.stderr
+
+        def revoke(id):
+            caplog.clear()
+            app.control.revoke(id)
+            return ("not finalized yet" in caplog.text,) * 2
+
+        removals = {
+            "purge": lambda _: command("queue", "purge", "purge"),
+            "key": lambda _: command("queue", "purge", "key", "--key", "ann"),
+            "revoke": lambda task: command("task", "revoke", task),
+            "http": lambda _: post("/queues/%2F/http/purge", {}),
+            "http-key": lambda _: post("/queues/%2F/http-key/keys/purge", {"key": "ann"}),
+            "http-revoke": lambda task: post("/tasks/revoke", {"task_ids": [task]}),
+            "celery-purge": lambda _: celery("purge", "-Q", "celery-purge"),
+            "plugin": lambda _: celery("raftmq", "purge", "--task", "plugin"),
+            "control": revoke,
+        }
+
+        def send():
+            options = {"headers": {"x-key": "ann"}}
+            return {name: app.send_task(name, queue=name, **options).id for name in removals}
 
         def stays_full():
             with suppress(kombu_transport.errors.StorageFull):
@@ -277,10 +311,13 @@ def test_purge_of_full_cluster_reports_tasks_that_may_get_no_final_state(tmp_pat
             return "are rejected" in raftmq("status", "--url", cluster.url, cwd=tmp_path).stdout
 
         with Celery(broker=cluster.url, set_as_current=False) as app:
-            app.send_task("work")
-            assert purge() == (0, False)
+            for name, id in send().items():
+                assert name == "control" or removals[name](id) == (False, False), name
+            ids = send()
             eventually(stays_full, 20.0, "the node to refuse messages")
-        assert purge() == (1, True)
+            for name, id in ids.items():
+                assert removals[name](id) == (True, True), name
+        assert command("queue", "purge", "celery") == (True, True)
         eventually(lambda: not space_warnings(cluster), 30.0, "room for new messages")
 
 

@@ -87,9 +87,10 @@ def test_dismissed_tasks_trigger_nothing(tmp_path, backend, release):
         assert "never run: confirm" in run(new, f"task dismiss {parts[0]} --force --dry-run")
         seen = done(new.nodes[0], "POST", "/tasks/dismiss", {"task_ids": finished, "dry_run": True})
         assert (seen["removed"], seen["successors"]) == (4, {"ship": 2, "work": 1, "confirm": 1})
-        report = run(new, f"task dismiss {' '.join(finished)} typo --yes")
+        report = error_of(new, f"task dismiss {' '.join(finished)} typo --yes")
         assert report.startswith("dismissed 4 waiting messages\n") and "found for typo" in report
-        again = json.loads(run(new, f"task dismiss {parts[0]} --json"))
+        again = done(new.nodes[0], "POST", "/tasks/dismiss", {"task_ids": parts[:1]})
+        assert again["incomplete"] and "nothing" in error_of(new, f"task dismiss {parts[0]}")
         assert (again["removed"], again["in_flight"], again["not_found"]) == (0, 0, parts[:1])
         assert "dismiss tasks" in [each["did"] for each in audit_log(new)]
 

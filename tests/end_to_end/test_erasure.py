@@ -11,6 +11,7 @@ from base64 import b64encode
 import msgspec
 import pytest
 from celery import Celery, chord
+from celery.backends.base import compress_payload
 from click.testing import CliRunner
 from kombu.serialization import register, unregister
 
@@ -24,6 +25,7 @@ from broker.client.tasks.retry_message import REPAIRS_PART
 from broker.errors import InvalidArgument
 from broker.protocol import Content, encode_content, task_key
 from broker.task_model.chord_keys import KEY_FIELD
+from broker.wire.encoded_bodies import DECOMPRESSED_MAX
 from broker.wire.erasure import Remaining
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS
 from broker.wire.task_ends import RESULT_KEY, EndState, TaskEnd
@@ -208,23 +210,40 @@ def test_unfinished_work_and_schedule_entries_are_reported_and_kept(cluster, mon
         erase_runs(client, TaskFilter(task=PAY))  # other tests count the runs of all virtual hosts
 
 
-def test_compressed_and_encrypted_messages_are_reported_as_not_searched(cluster):
+def test_compressed_messages_are_searched_and_encrypted_ones_are_reported(cluster):
     url, hal = cluster.url.rstrip("/") + "/encoded", "hal@example.com"
     register("sealed", lambda body: b64encode(json.dumps(body).encode()), None, "x/sealed")
 
     def erase_hal():
         done = CliRunner().invoke(cli, ["task", "erase", hal, "--yes", "--json", "--url", url])
-        return done.exit_code, json.loads(done.stdout)["remaining"]["unreadable_messages"]
+        remaining = json.loads(done.stdout)["remaining"]
+        return done.exit_code, remaining["messages"], remaining["unreadable_messages"]
 
     with Celery(broker=url, set_as_current=False) as app:
         for serializer in ("json", "pickle"):
             app.send_task(PAY, ["other"], serializer=serializer)
-        assert erase_hal() == (0, {})
+            app.send_task(PAY, ["other"], serializer=serializer, compression="bzip2")
+        assert erase_hal() == (0, {}, {})
         hidden = {"args": [hal], "argsrepr": "(...)"}
         app.send_task(PAY, **hidden, compression="zlib")
         app.send_task(PAY, **hidden, serializer="sealed", queue="sealed")
     unregister("sealed")
-    assert erase_hal() == (1, {"celery": 1, "sealed": 1})
+    assert erase_hal() == (1, {"celery": 1}, {"sealed": 1})
+
+
+def test_binary_body_beyond_its_preview_is_reported(cluster):
+    with Client(cluster.url.rstrip("/") + "/binary") as client:
+        client.declare_queue("q")
+        client.publish(encode_content(Content({}, {}, b"\xff" * 20_000 + ANN.encode())), "", "q")
+        assert erase_runs(client, TaskFilter(text=ANN)).remaining.incomplete_queues == ["q"]
+
+
+def test_compressed_result_beyond_limit_is_reported_until_it_is_deleted(client):
+    value = json.dumps({"result": "x" * DECOMPRESSED_MAX, "task_id": "large"})
+    client.results.put(RESULT_KEY + "large", compress_payload(value, "zlib"))
+    assert erase_runs(client, TaskFilter(text="absent")).remaining.large_results == 1
+    client.results.delete(RESULT_KEY + "large")
+    assert erase_runs(client, TaskFilter(text="absent")).remaining.large_results == 0
 
 
 def test_address_within_a_longer_name_is_reported_and_erased_on_request(cluster, client):

@@ -11,7 +11,7 @@ from celery import chord
 from kombu import Queue
 
 from broker.client import TaskFilter, run_again
-from broker.client.tasks import retry
+from broker.client.tasks import failed_runs, retry
 from broker.wire.queues import FAILED_TASKS
 from tests.end_to_end.http_calls import call, done
 from tests.end_to_end.queries import LIMIT_S
@@ -165,7 +165,7 @@ def test_concurrent_retries_run_each_failed_task_once(shop: Shop) -> None:
         answers = list(pool.map(click, shop.cluster.nodes * 2))
     assert sum(each["sent"] for each in answers) == 6
     assert {each["sent"] + each["already"] for each in answers} == {6}
-    assert "nothing to retry: 6 already retried" in shop.cli_output(*choice, "--yes")
+    assert "nothing to retry: 6 already retried or run again" in shop.cli_output(*choice, "--yes")
     assert [shop.times("paid", order) for order in failed.values()] == [1] * 6
     for pair in dry["tasks"]:
         assert shop.http("GET", f"/tasks/{pair['task_id']}")["again_id"] == pair["new_id"]
@@ -213,7 +213,7 @@ def test_task_that_has_since_succeeded_is_not_retried(
     shop.app.send_task(PAY, (order,), task_id=id)
     shop.ended(2, task_id=id)
     shop.client.results.delete(f"celery-task-meta-{id}")  # as with another result backend
-    monkeypatch.setattr(retry, "SEARCH_US", 1e9 if by == "name" else -1e9)
+    monkeypatch.setattr(failed_runs, "SEARCH_US", 1e9 if by == "name" else -1e9)
     chosen = retry.select_retries(shop.client, TaskFilter(key=key))
     assert list(chosen.verdicts.values()) == [retry.Verdict.SUCCEEDED]
     assert "has succeeded since" in shop.cli_output("task", "retry", id, code=1)
@@ -247,6 +247,7 @@ def test_dry_run_reports_tasks_that_cannot_be_retried(shop: Shop) -> None:
         worker.stop(LIMIT_S)  # a killed worker would be listed as dead in later tests
     shop.client.delete_queue("gone")
     shop.ended(task_id=big.id)
+    shop.client.purge_queue(FAILED_TASKS)
     dry, real = (
         shop.http("POST", "/history/again", {"key": "not", "dry_run": dry_run})
         for dry_run in (True, False)
@@ -348,7 +349,7 @@ def test_crashed_worker_is_listed_with_its_lost_tasks(shop: Shop) -> None:
         shop.ended(task_id=id)
     assert shop.json("task", "show", id)["lost"] == loss
     assert id in shop.cli_output("worker", "list", "--lost", "--died")
-    assert "1 lost with a worker" in shop.cli_output(
+    assert "1 lost, which may have run" in shop.cli_output(
         "task", "retry", "--queue", "doomed", "--dry-run"
     )
 

@@ -119,14 +119,17 @@ def test_documented_commands_run(cluster: Cluster, tmp_path: Path) -> None:
         client.lock("stock/17", ttl=60.0).acquire()
         client.add_user("shop", {"shop": "app"})
         client.declare_queue("celery.failed")
+        client.declare_queue("celery.lost")
         client.declare_queue("mail")
         with Celery(broker=cluster.url) as app:
             app.send_task("add", task_id="7")
             app.send_task("shop.tasks.pay", queue="payments")
+            app.send_task("ship", task_id="finished", queue="restored")
         (message,) = client.browse("celery").messages
         for line in lines:
             line = with_url(line, cluster.url).replace("http://192.0.2.1:7652", address)
             line = re.sub(r"192\.0\.2\.\d+:\d+", lambda _: f"127.0.0.1:{free_port()}", line)
+            line = line.replace("TASK_ID...", "finished")
             line = line.replace("NUMBER", str(message.id)).replace("ID", "7")
             line = re.sub(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "7", line)
             line = line.replace("ann@example.org", "ann@localhost").replace("/mnt/offsite/", "copy")

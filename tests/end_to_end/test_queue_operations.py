@@ -536,6 +536,7 @@ def test_http_deletes_moves_revokes_and_purges_messages(
         "dry_run": True,
         "unfinished": ids[1:3],
         "not_found": [],
+        "unfinalized": 0,
         "incomplete": False,
     }
     status, told = http(node, "/tasks/revoke", {"task_ids": ids[1:3]})

@@ -61,6 +61,8 @@ def test_cli_purges_one_key_with_one_audit_record(single: Cluster, client: Clien
         "set_aside": 0,
         "next": None,
         "dry_run": False,
+        "unfinalized": 0,
+        "incomplete": False,
     }
 
 

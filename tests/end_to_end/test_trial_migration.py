@@ -22,13 +22,11 @@ from tests.support.cluster import ROOT, Cluster, eventually
 from tests.support.commands import raftmq
 
 SECTION = GUIDE.partition("## Try a few tasks first\n")[2].partition("\n## ")[0]
-OPTIONS = "?safe_defaults=1"
 TASKS = """
 from pathlib import Path
 from tests.support.celery_app import append
 
 def step(task, label, retry=False):
-    assert task.acks_late == task.request.hostname.startswith("trial"), "safe defaults"
     if retry and not task.request.retries:
         append(RUNS, f"{label}-attempt", task.request.hostname)
         raise task.retry(countdown=0.1)
@@ -59,8 +57,8 @@ class Trial:
     def __init__(self, cluster: Cluster, redis: str, folder: Path) -> None:
         (block,) = BLOCK.findall(SECTION)
         (url,) = re.findall(r"export CELERY_BROKER_URL='(.+)'", SECTION)
-        assert f'NEW_URL = "{url}"' in block and url.endswith(OPTIONS)
-        self._redis, self._raftmq, self._folder = redis, cluster.url + OPTIONS, folder
+        assert f'NEW_URL = "{url}"' in block
+        self._redis, self._raftmq, self._folder = redis, cluster.url, folder
         self._program = local(block, self._raftmq, redis) + TASKS
         (folder / "shop.py").write_text(self._program)
 

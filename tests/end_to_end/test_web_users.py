@@ -189,6 +189,25 @@ def test_each_role_can_use_exactly_its_permitted_paths(cluster: Cluster) -> None
             assert ask(node, path, ADMIN)[0] in (200, 404), words
 
 
+@pytest.mark.slow
+def test_warning_names_only_the_lost_tasks_of_a_users_virtual_hosts(cluster: Cluster) -> None:
+    def warnings(name: str) -> str:
+        return str(ask(cluster.nodes[0], "/overview", basic(name))[1]["findings"])
+
+    with client_of(cluster) as client, client_of(cluster, "shop") as shop:
+        for each, task in ((client, "payroll"), (shop, "checkout")):
+            each.declare_queue("celery.lost")
+            each.publish(build_task_message(NewTask(task, [SECRET]), "test")[1], "", "celery.lost")
+        try:
+            eventually(lambda: "payroll" in warnings("prometheus"), WAIT_S, "the other warning")
+            eventually(lambda: "checkout" in warnings("looker"), WAIT_S, "the own warning")
+            assert "payroll" not in warnings("looker")
+            assert SECRET not in warnings("looker")
+        finally:
+            client.delete_queue("celery.lost")
+            shop.delete_queue("celery.lost")
+
+
 def test_queue_list_is_filtered_by_user_permissions(cluster: Cluster) -> None:
     def queues(name: str) -> set[str]:
         status, listed, _ = ask(cluster.nodes[0], "/queues", basic(name))

@@ -351,7 +351,7 @@ def test_command_succeeds_with_only_notes(tmp_path):
     assert done.returncode == 0, done.stderr
     row, *promises = json.loads(done.stdout)
     assert {each["level"] for each in promises} == {"note"}
-    assert "CELERY_TASK_ACKS_LATE = True" in str(promises)
+    assert "CELERY_BROKER_URL = " in str(promises) and "ACKS_LATE" not in str(promises)
     assert (row["level"], row["rule"]) == ("note", "priority_order")
     assert row["subjects"] == ["priority in task 'shop_tasks.urgent'"]
 

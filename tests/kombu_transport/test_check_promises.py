@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import copy
-import os
-import signal
 import time
 
 import pytest
 from celery import Celery, Task
 
-from kombu_transport import safe_defaults
 from kombu_transport.check.application import check_app, log_at_startup
 from kombu_transport.check.promises import check_promises
 from kombu_transport.config.rules import Level
@@ -22,7 +19,6 @@ from tests.support.link import Link
 
 TASKS = "tests.support.celery_app"
 UNSAFE = {
-    "task_acks_late": False,
     "task_publish_retry": False,
     "task_protocol": 1,
     BROKER: {
@@ -49,11 +45,8 @@ def follow_advice(settings, *promises):
     return settings
 
 
-def test_recommended_configuration_gives_every_promise():
-    app = make_app()
-    assert list(unmet(app)) == ["redelivery"]
-    safe_defaults(app)
-    assert unmet(app) == {}
+def test_stock_settings_give_every_promise():
+    assert unmet(make_app()) == {}
 
 
 @pytest.mark.parametrize("settings", [UNSAFE, {"broker_url": REDIS, "result_backend": REDIS}])
@@ -78,7 +71,6 @@ def test_advice_is_complete(settings):
 )
 def test_worker_logs_the_promise_that_an_option_turns_off(setting, options, name, caplog):
     app = make_app(**{setting: options})
-    safe_defaults(app)
     log_at_startup(app)
     lost = [each.text.rstrip(".") for each in check_promises(app) if each.changes]
     assert len(caplog.records) == len(lost) == bool(name)
@@ -90,31 +82,27 @@ def test_worker_logs_the_promise_that_an_option_turns_off(setting, options, name
 
 def test_advice_keeps_old_setting_names():
     app = Celery(set_as_current=False)
-    app.config_from_object({"BROKER_URL": RAFTMQ, "CELERY_IGNORE_RESULT": True})
+    app.config_from_object({"BROKER_URL": RAFTMQ, "CELERY_TASK_PROTOCOL": 1})
     app.finalized = True
-    assert unmet(app)["redelivery"][0].startswith("CELERY_ACKS_LATE = True")
+    assert unmet(app)["redelivery"][0].startswith("CELERY_TASK_PROTOCOL = 2")
 
 
-@pytest.mark.parametrize("is_set", [False, True])
-def test_only_tasks_that_override_a_setting_are_named(is_set):
-    class Early(Task):
-        acks_late = False
+def test_only_tasks_that_override_a_setting_are_named():
+    class Private(Task):
+        keep_arguments = False
 
     def run():
         pass
 
-    app = make_app(
-        task_acks_late=is_set,
-        task_reject_on_worker_lost=True,
-        task_annotations={"annotated": {"acks_late": False}},
-    )
-    tasks = {"plain": {}, "annotated": {}, "derived": {"base": Early}, "own": {"acks_late": False}}
+    app = make_app(task_annotations={"annotated": {"keep_arguments": False}})
+    own = {"keep_arguments": False}
+    tasks = {"plain": {}, "annotated": {}, "derived": {"base": Private}, "own": own}
     for name, options in tasks.items():
         app.task(run, name=name, shared=False, **options)
-    assert unmet(app)["redelivery"][not is_set :] == [
-        "acks_late=True  # in task_annotations of task 'annotated'",
-        "acks_late=True  # in the options of task 'derived'",
-        "acks_late=True  # in the options of task 'own'",
+    assert unmet(app)["triage"] == [
+        "keep_arguments=None  # in task_annotations of task 'annotated'",
+        "keep_arguments=None  # in the options of task 'derived'",
+        "keep_arguments=None  # in the options of task 'own'",
     ]
 
 
@@ -130,21 +118,6 @@ def cluster(tmp_path, request):
 
 def advised(url, promise):
     return {**follow_advice(UNSAFE, promise), "broker_url": url, "result_backend": url}
-
-
-@pytest.mark.slow
-def test_advice_redelivers_task_of_crashed_process_and_worker(cluster, tmp_path):
-    settings, log, end = advised(cluster.url, "redelivery"), tmp_path / "log", tmp_path / "end"
-    with make_app(**settings) as app, Worker(cluster.url, tmp_path, configuration=settings) as one:
-        app.send_task(f"{TASKS}.hold", (str(log), 1, str(end)))
-        eventually(lambda: lines_of(log), 60, "the first run")
-        (stats,) = app.control.inspect(limit=1, timeout=20).stats().values()
-        os.kill(stats["pool"]["processes"][0], signal.SIGKILL)
-        eventually(lambda: len(lines_of(log)) == 2, 60, "the second run")
-        one.kill()
-        end.touch()
-        one.start()
-        eventually(lambda: ["1", "ends"] in lines_of(log), 60, "the third run")
 
 
 @pytest.mark.long

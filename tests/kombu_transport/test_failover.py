@@ -69,6 +69,7 @@ def test_revoke_raises_if_an_outage_follows_its_broadcast(tmp_path, monkeypatch)
         Cluster(tmp_path, nodes=1) as cluster,
         Celery(broker=cluster.url, set_as_current=False) as app,
     ):
+        cluster.wait_ready()
 
         def kill_node_first(message):
             cluster.kill("n1")

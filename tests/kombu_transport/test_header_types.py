@@ -136,15 +136,15 @@ def seen_by_task(url, run_worker):
     seen = []
     with Celery(broker=url, set_as_current=False) as app:
 
-        @app.task(bind=True, name="look", shared=False)
-        def look(self):
+        @app.task(bind=True, name="record_headers", shared=False)
+        def record_headers(self):
             own = {name: self.request.headers[name] for name in VALUES}
             seen.append(repr((own, self.request.stamps["batch"], self.request.stamps["since"])))
             if not self.request.retries:
                 raise self.retry(countdown=0)
 
         with run_worker(app):
-            look.s().stamp(batch=ORDER, since=DUE).apply_async(headers=dict(VALUES))
+            record_headers.s().stamp(batch=ORDER, since=DUE).apply_async(headers=dict(VALUES))
             eventually(lambda: len(seen) == 2, 60, "the retry")
     return seen
 
@@ -174,8 +174,8 @@ OLD_APPLICATION = """
 import os
 from celery import Celery
 app = Celery(broker=os.environ["RAFTMQ_TEST_URL"])
-@app.task(bind=True, name="look")
-def look(self, path):
+@app.task(bind=True, name="record_headers")
+def record_headers(self, path):
     with open(path, "w") as file:
         print(repr(self.request.order), self.request.due.isoformat(), file=file)
 """
@@ -194,8 +194,8 @@ def test_release_0_5_carries_and_runs_typed_headers(tmp_path):
                 "first",
                 {"message-ttl": 1, "dead-letter-exchange": "", "dead-letter-routing-key": "dead"},
             )
-            app.send_task("look", queue="first", headers=dict(VALUES))
-            app.send_task("look", [str(log)], headers=dict(VALUES))
+            app.send_task("record_headers", queue="first", headers=dict(VALUES))
+            app.send_task("record_headers", [str(log)], headers=dict(VALUES))
             with app.connection_for_read() as connection:
                 get = connection.default_channel.basic_get
                 headers = eventually(lambda: get("dead", no_ack=True), 30, "the expiry").headers

@@ -69,8 +69,13 @@ def test_worker_with_a_consumer_factory_runs_without_task_tracking(app, caplog):
 
 @pytest.mark.slow
 def test_worker_with_an_unusual_pool_runs_without_reports(app, caplog):
+    class Process:
+        @property
+        def pid(self):
+            raise RuntimeError("the process is remote")
+
     class Pool(solo.TaskPool):
-        _pool = SimpleNamespace(size=lambda: 1)
+        _pool = SimpleNamespace(size=lambda: 1, _pool=[Process()])
 
     with running_worker(app, pool=Pool, loglevel="WARNING"):
         assert app.signature("celery.accumulate", [1, 2]).delay().get(30) == [1, 2]

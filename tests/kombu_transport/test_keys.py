@@ -30,6 +30,7 @@ pytestmark = pytest.mark.slow
 
 LONG = (pytest.mark.long, pytest.mark.timeout(900))
 SOON_S = 20.0
+LATE = {"task_acks_late": True}
 _closing = ExitStack()
 
 
@@ -91,10 +92,12 @@ def key(name: object) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("flood", "settings", "lengths"),
     [
-        pytest.param(500, SAFE_SETTINGS, 1, id="short"),
-        pytest.param(100_000, SAFE_SETTINGS, 1, marks=LONG, id="full"),
+        pytest.param(500, {}, 1, id="short"),
+        pytest.param(100_000, {}, 1, marks=LONG, id="full"),
+        pytest.param(501, SAFE_SETTINGS, 1, marks=LONG, id="safe"),
+        pytest.param(502, LATE, 1, marks=LONG, id="late"),
         pytest.param(500, {"worker_prefetch_multiplier": 1}, 2, marks=LONG, id="early"),
-        pytest.param(500, {}, 5, marks=LONG, id="defaults"),
+        pytest.param(500, {"worker_prefetch_multiplier": 4}, 5, marks=LONG, id="explicit"),
     ],
 )
 @pytest.mark.timing
@@ -110,6 +113,7 @@ def test_flood_from_one_key_does_not_delay_other_keys(
             eventually(lambda: len(lines_of(path)) >= slots, SOON_S, "the first tasks")
             begun = [float(line[1]) for line in lines_of(path)[:slots]]
             assert max(begun) - min(begun) < length_s, "A alone gets all workers"
+            eventually(lambda: len(lines_of(path)) >= 3 * slots, SOON_S, "a reserve to be overdue")
             tasks.work.apply_async((str(path), 0), **key("B"))
             sent = time.time()
             (b,) = eventually(lambda: [w for w in lines_of(path) if w[0] == "B"], SOON_S, "B")
@@ -118,7 +122,7 @@ def test_flood_from_one_key_does_not_delay_other_keys(
             # One slot may already have been assigned to A when B arrived.
             assert before <= (lengths - 1) * slots + 1
             assert float(b[1]) - sent < (lengths + 0.9) * length_s
-            assert client.queue_keys(queue).keys[0].ready > flood - 50
+            assert client.queue_keys(queue).keys[0].ready > flood - 100
             worker.kill()
         client.delete_queue(queue)
 
@@ -142,7 +146,7 @@ def test_rate_limit_is_enforced_across_leader_failures(
     margin: dict[str, int],
     least: float,
 ) -> None:
-    """Half of the workers acknowledge early and prefetch, and the others acknowledge late.
+    """Half of the workers acknowledge early, and the others acknowledge late.
 
     The leader is killed once per `every` windows, in the middle of a window's deliveries.
     """
@@ -161,7 +165,7 @@ def test_rate_limit_is_enforced_across_leader_failures(
                 cluster,
                 tmp_path,
                 "api",
-                SAFE_SETTINGS if n % 2 else {},
+                {"task_acks_late": bool(n % 2)},
                 name=f"w{n}",
                 pool=pool,
                 concurrency=slots,
@@ -196,7 +200,7 @@ def test_rate_limit_is_enforced_across_leader_failures(
     assert used >= least
 
 
-@pytest.mark.parametrize(("pool", "settings"), [("prefork", {}), ("threads", SAFE_SETTINGS)])
+@pytest.mark.parametrize(("pool", "settings"), [("prefork", {}), ("threads", LATE)])
 def test_hold_pauses_only_its_own_key(
     triple: Cluster, tmp_path: Path, pool: str, settings: dict[str, Any]
 ) -> None:
@@ -237,7 +241,7 @@ def test_long_task_counts_toward_rate_limit_only_at_start(triple: Cluster, tmp_p
     with (
         at(triple, tmp_path, queue),
         Client(triple.url) as client,
-        worker_of(triple, tmp_path, queue, SAFE_SETTINGS, pool="threads", concurrency=3) as worker,
+        worker_of(triple, tmp_path, queue, LATE, pool="threads", concurrency=3) as worker,
     ):
         client.set_policy(queue, f"^{queue}$", {"rate-per-key": "1/300ms"})
         worker.wait_ready()

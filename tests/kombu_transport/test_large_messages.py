@@ -8,7 +8,8 @@ import pytest
 
 from broker.client import Client, Content
 from broker.client.queues.selection import Selection, apply_action, remove
-from broker.client.tasks.retry import FailedRun, find_dead_letters
+from broker.client.tasks.failed_runs import FailedRun
+from broker.client.tasks.retry import find_dead_letters
 from broker.client.tasks.revocable import preview_revocation
 from broker.wire.queues import task_key
 from tests.support.cluster import Cluster

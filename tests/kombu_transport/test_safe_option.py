@@ -12,7 +12,6 @@ from celery.app import utils
 from kombu_transport import safe_defaults
 from kombu_transport.app.masked_urls import COMMAND_LINE_PATCHES
 from kombu_transport.check.application import check_app
-from kombu_transport.check.promises import check_promises
 from kombu_transport.config.rules import Rule
 from kombu_transport.patching import install
 
@@ -40,10 +39,6 @@ def reported(app: Celery, rule: Rule) -> list[str]:
     return [each.subjects[0] for each in check_app(app) if each.rule is rule]
 
 
-def needed(app: Celery, promise: str) -> str:
-    return " ".join(next(each.changes for each in check_promises(app) if each.name == promise))
-
-
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize("is_loaded", [False, True])
 def test_option_applies_however_url_arrives(source, is_loaded, monkeypatch) -> None:
@@ -54,7 +49,6 @@ def test_option_applies_however_url_arrives(source, is_loaded, monkeypatch) -> N
     assert app.conf.worker_prefetch_multiplier == 1
     assert task.acks_late and task.reject_on_worker_lost
     assert len(reported(app, Rule.SAFE_APPLIED)) == 4
-    assert not needed(app, "deploys") and "'a.work'" not in needed(app, "redelivery")
 
 
 @pytest.mark.parametrize(
@@ -66,11 +60,11 @@ def test_option_applies_however_url_arrives(source, is_loaded, monkeypatch) -> N
         ({"CELERY_BROKER_URL": URL, "CELERY_ACKS_LATE": False}, "CELERY"),
     ],
 )
-def test_own_setting_is_kept_and_reported(settings, namespace) -> None:
+def test_own_setting_is_kept(settings, namespace) -> None:
     app, task = create(config_source=settings, namespace=namespace)
     assert not task.acks_late and task.reject_on_worker_lost
-    assert reported(app, Rule.SAFE_OVERRIDDEN) == ["task_acks_late"]
-    assert "acks_late" in needed(app, "redelivery").lower()
+    assert "task_acks_late" not in reported(app, Rule.SAFE_APPLIED)
+    assert not reported(app, Rule.SAFE_TOO_LATE)
     assert app.conf.table(censored=False).items() >= settings.items()
 
 
@@ -80,7 +74,6 @@ def test_task_bound_before_url_is_reported() -> None:
     app.conf.broker_url = URL
     assert not task.acks_late
     assert "task 'a.work'" in reported(app, Rule.SAFE_TOO_LATE)
-    assert "'a.work'" in needed(app, "redelivery")
 
 
 @pytest.mark.parametrize("broker", ["memory://?safe_defaults=1", URL.replace("=1", "=0")])

@@ -158,7 +158,7 @@ def test_long_chain_is_folded_around_its_failure(shop: Shop) -> None:
     assert [each.number for each in found.stages] == [1, 2, 12, 13, 14, 15, 25]
     huge = chain(shop.part("celery", "x" * 70_000, how="fail"), *[shop.part() for _ in range(20)])
     found = shop.stages(huge.apply_async().id, lambda found: found.state == "failure")
-    assert "unsent steps may be omitted" in found.gaps[0] and "stage" not in found.sentence
+    assert "steps may be omitted" in found.gaps[0] and "stage" not in found.sentence
 
 
 def test_ignored_part_stops_workflow_and_lone_task_has_no_stages(shop: Shop) -> None:

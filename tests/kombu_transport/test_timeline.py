@@ -175,7 +175,7 @@ def test_timeline_lists_runs_parents_and_children(shop: Shop, slow: str) -> None
     assert [run.state for run in story.runs] == ["retry", "failure"]
     states = "waiting running retry waiting running failure"
     assert [each.state for each in story.events] == states.split()
-    assert "TimeoutError: the bank is slow" in story.events[2].text
+    assert "TimeoutError: ***" in story.events[2].text
     assert 'raise KeyError("currency")' in story.task.traceback
     assert [each.task_id for each in story.parents] == [f"{slow}-{n}" for n in (2, 1, 0)]
     assert shop.story(f"{slow}-0", "succeeded").children.states == {"failure": 1, "waiting": 1}

@@ -306,14 +306,13 @@ def test_retry_of_failed_part_runs_chord_body(shop: Shop, broken: Any, between: 
     eventually(lambda: states(shop, broken.id) == {"success"}, 20, "the body")
 
 
-def test_timeline_says_when_retry_will_not_run_chord_body(shop: Shop, broken: Any) -> None:
+def test_retry_of_failed_part_runs_chord_body_that_is_a_group(shop: Shop, broken: Any) -> None:
     chord([shop.part(), broken], pair(shop), app=shop.app).apply_async()
     story = failure_timeline(shop, broken.id)
     assert layout(story) == [("group", [PART, PART])]
-    assert story.remainder.retry_continues is False
-    assert "its body is a group" in story.remainder.sentence
-    shop.story(retry(shop, broken), "succeeded")
-    assert states(shop, broken.id) == {"not_sent"}
+    assert story.remainder.retry_continues
+    retry(shop, broken)
+    eventually(lambda: states(shop, broken.id) == {"success"}, 20, "the body")
 
 
 def test_unsent_steps_have_no_arguments_and_sent_ones_are_masked(shop: Shop, broken: Any) -> None:
@@ -326,18 +325,22 @@ def test_unsent_steps_have_no_arguments_and_sent_ones_are_masked(shop: Shop, bro
 
 
 @pytest.mark.parametrize(
-    ("name", "argument", "reason"),
-    [("shop.private", "ada", "keep_arguments=False"), (PART, "x" * 70_000, "64 KiB")],
+    ("name", "argument", "continues", "reason"),
+    [
+        ("shop.private", "ada", False, "keep_arguments=False"),
+        (PART, "x" * 70_000, True, "continues the chain"),
+    ],
     ids=["not kept", "too large"],
 )
-def test_chain_whose_message_was_not_stored_does_not_continue(
-    shop: Shop, broken: Any, name: str, argument: str, reason: str
+def test_chain_whose_message_is_not_in_history_continues_only_if_it_is_kept(
+    shop: Shop, broken: Any, name: str, argument: str, continues: bool, reason: str
 ) -> None:
     chain(broken, shop.app.signature(name, (argument,), immutable=True)).apply_async()
     story = failure_timeline(shop, broken.id)
     rest = story.remainder
     assert layout(story) == [("task", [name])] and not rest.steps[0].tasks[0].arguments
-    assert (rest.retry_continues, rest.is_complete) == (False, False) and reason in rest.sentence
+    assert (rest.retry_continues, rest.is_complete) == (continues, False)
+    assert reason in rest.sentence
 
 
 def test_compressed_step_shows_the_steps_that_its_worker_recorded(shop: Shop, broken: Any) -> None:
@@ -352,7 +355,7 @@ def test_compressed_step_shows_the_steps_that_its_worker_recorded(shop: Shop, br
 # --- another result backend ---------------------------------------------------------------
 
 
-def test_chord_with_redis_backend_is_listed_but_not_repaired(
+def test_chord_with_redis_backend_is_listed_and_repaired(
     single: Cluster, tmp_path: Path, idle: str, broken: Any
 ) -> None:
     with (
@@ -371,6 +374,6 @@ def test_chord_with_redis_backend_is_listed_but_not_repaired(
         shop.chord([shop.part(), step])
         story = failure_timeline(shop, step.id)
         assert layout(story) == [("chord_body", [TOTAL])]
-        assert story.remainder.retry_continues is False
-        shop.story(retry(shop, step), "succeeded")
-        assert states(shop, step.id) == {"not_sent"}
+        assert story.remainder.retry_continues
+        retry(shop, step)
+        eventually(lambda: states(shop, step.id) == {"success"}, 20, "the body")

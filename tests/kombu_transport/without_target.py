@@ -134,8 +134,10 @@ def main():
     gc.freeze()
     # Celery itself cannot read a setting without this operator.
     removable = [each for each in TARGETS if not each.endswith(":Settings.__getitem__")]
-    # Removing this override would also remove Celery's method, which is another target.
+    # Removing these overrides would also remove the inherited method, which is another target.
     removable.remove("tenant_schemas_celery.app:CeleryApp.send_task")
+    removable.remove("celery.backends.gcs:GCSBackend.on_chord_part_return")
+    removable.remove("celery.backends.redis:RedisBackend.on_chord_part_return")
     print(json.dumps({target: in_child(target) for target in ("", *removable)}))
 
 

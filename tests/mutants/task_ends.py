@@ -69,7 +69,7 @@ def begun_message_sent_again_after_a_resync(patch: pytest.MonkeyPatch) -> None:
 def begun_message_keeps_its_place_in_the_window(patch: pytest.MonkeyPatch) -> None:
     """A started task keeps its prefetch slot, so a worker with long tasks gets no others."""
     taken = "self._take_from(consumer, id)"
-    edit(patch, Queue, "mark_started", taken, "consumer.held.pop(id)")
+    edit(patch, Queue, "reassign", taken, "consumer.held.pop(id)")
 
 
 @mutant(CLUSTER)
@@ -87,8 +87,8 @@ def end_of_a_task_is_refused(patch: pytest.MonkeyPatch) -> None:
 @mutant(MACHINES)
 def task_ended_by_anybody(patch: pytest.MonkeyPatch) -> None:
     """A session can start and finalize a task that is now in flight for another session."""
-    another = "consumer.session != worker.session"
-    edit(patch, Queue, "mark_started", another, "False")
+    another = "consumer.session != holder.session"
+    edit(patch, Queue, "reassign", another, "False")
 
 
 @mutant(RULES)

@@ -167,7 +167,7 @@ def test_release_build_is_reproducible(checkout: Path, tmp_path: Path) -> None:
     # A wheel built from the archive gets the same links without `HOME_PAGE` being set.
     text = metadata(built(source, "wheel"))
     assert f"Project-URL: Source, {home}\n" in text
-    assert f"]({home}/blob/v0.2.0/docs/reference/celery.md" in text
+    assert f"]({home}/blob/v0.2.0/docs/README.md" in text
     assert f"]({home}/raw/v0.2.0/docs/page.png)" in text
     assert not _RELATIVE_LINK.search(text)
 

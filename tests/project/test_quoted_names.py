@@ -29,7 +29,7 @@ FOREIGN = {
     *("--ack-messages", "--heartbeat-interval", "--task-events", "MaxRetriesExceededError"),
     *("add_periodic_task", "max_length_bytes", "max_priority", "message_ttl", "on_return"),
     *("set_as_current", "si", "task_send_sent_event", "task_track_started", "task_unknown"),
-    *("control_queue_durable", "update_state"),
+    *("REMAP_SIGTERM", "control_queue_durable", "update_state"),
     # Django and its add-ons.
     *("CELERY_BEAT_SCHEDULE", "CLIENT_CLASS", "CONN_MAX_AGE", "DatabaseScheduler"),
     *("ImmediateBackend", "REVERSE_KEY_FUNCTION", "TextChoices", "async_to_sync", "cache_page"),

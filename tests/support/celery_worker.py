@@ -14,6 +14,7 @@ import os
 import signal
 import subprocess
 import sys
+from itertools import cycle
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -31,6 +32,8 @@ WORKERS = Starter(
     "tests.support.worker_wakeup",
 )
 COLD = Starter()
+_HASH_SEEDS = cycle("12")
+"""A worker orders sets unlike the one before it, as on two machines. Each needs a fork server."""
 
 
 class Worker:
@@ -89,7 +92,7 @@ class Worker:
             self.process = self._starter.start(
                 self._command,
                 cwd=self._cwd,
-                env=self._environment,
+                env={"PYTHONHASHSEED": next(_HASH_SEEDS), **self._environment},
                 output=log,
                 new_session=True,
             )

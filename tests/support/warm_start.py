@@ -38,6 +38,7 @@ from typing import IO, Any, NoReturn
 
 REQUEST_BYTES_MAX = 1 << 20
 _PR_SET_PDEATHSIG = 1
+_FIXED_AT_START = ("LD_PRELOAD", "PYTHONHASHSEED")
 _IMPORTED_EARLY = ("sitecustomize", "celery", "kombu", "broker", "kombu_transport", "raftlog")
 
 
@@ -112,8 +113,8 @@ class Starter:
 
     def __init__(self, *modules: str) -> None:
         self._modules = modules
-        self._servers: dict[tuple[str, str], socket.socket] = {}
-        """Servers by checkout and preloaded library, which a forked program cannot change."""
+        self._servers: dict[tuple[str, ...], socket.socket] = {}
+        """Servers by checkout and `_FIXED_AT_START`, which a forked program cannot change."""
 
     def start(
         self,
@@ -170,7 +171,7 @@ class Starter:
         streams: list[IO[Any] | None],
         new_session: bool,
     ) -> Process:
-        kind = checkout, env.get("LD_PRELOAD", "")
+        kind = checkout, *(env.get(name, "") for name in _FIXED_AT_START)
         if kind not in self._servers:
             self._servers[kind] = self._serve(*kind)
         asked = json.dumps([words, str(cwd), env, new_session]).encode()
@@ -180,7 +181,7 @@ class Starter:
             socket.send_fds(self._servers[kind], [asked], [file.fileno() for file in files])
         return Process(ours, words)
 
-    def _serve(self, checkout: str, library: str) -> socket.socket:
+    def _serve(self, checkout: str, *fixed: str) -> socket.socket:
         ours, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, REQUEST_BYTES_MAX)
         with its:
@@ -190,7 +191,7 @@ class Starter:
                 stdin=subprocess.DEVNULL,
                 env={
                     **os.environ,
-                    **({"LD_PRELOAD": library} if library else {}),
+                    **{k: value for k, value in zip(_FIXED_AT_START, fixed, strict=True) if value},
                     "PYTHONPATH": os.pathsep.join([*_startup_folders(), checkout]),
                     "PYTHONUNBUFFERED": "1",
                 },

@@ -134,7 +134,7 @@ class DeployedCluster(MixedVersionCluster):
             eventually(lambda path=path: node.http(path)[0] == 200, READY_S, f"{node.id} {path}")
 
     def start_worker(self, log: Path) -> Process | subprocess.Popen[bytes]:
-        """Start a Celery worker of the earlier version, with the recommended configuration."""
+        """Start a Celery worker of the earlier version, with `safe_defaults`."""
         shutil.copy(celery_app.__file__, self._code / "tests" / "support")
         (self._code / "recommended.py").write_text(
             "from kombu_transport import safe_defaults\n"

@@ -6,15 +6,19 @@ import sys
 from pathlib import Path
 
 import pytest
+from celery import Celery
 from click.testing import CliRunner
 
 from broker.cli import cli
 from broker.client import Client
+from broker.client.tasks.erase import erase_runs
 from broker.errors import AccessRefused
+from broker.testing.celery_worker import running_worker
+from raftmq import TaskFilter
 from tests.support.cluster import NODES, READY_S, eventually, python_environment
 from tests.upgrade import task_workload
-from tests.upgrade.earlier import PEERS, V0_2, MixedVersionCluster, NoHistory, check_out
-from tests.upgrade.rolling import finalize, oldest_and_latest, replace
+from tests.upgrade.earlier import PEERS, V0_2, V0_5, MixedVersionCluster, NoHistory, check_out
+from tests.upgrade.rolling import finalize, oldest_and_latest, replace, upgrade_stopped
 from tests.upgrade.task_workload import OUTCOMES, PASSWORD
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -146,3 +150,34 @@ def test_upgrade_can_be_rolled_back_while_hold_upgrades_is_set(tmp_path: Path) -
         cluster.restart(node)
         cluster.wait_ready()
         assert read() == expected
+
+
+def test_running_worker_hashes_arguments_once_a_held_upgrade_is_finalized(tmp_path: Path) -> None:
+    try:
+        code = check_out(tmp_path / "earlier", V0_5)
+    except NoHistory as why:
+        pytest.skip(str(why))
+    with (
+        MixedVersionCluster(tmp_path / "cluster", code, nodes=1, shards=2) as cluster,
+        Celery(broker=cluster.url, backend=cluster.url, set_as_current=False) as app,
+    ):
+        cluster.wait_ready()
+        finalize(cluster, tmp_path)
+        cluster.settings = {"RAFTMQ_HOLD_UPGRADES": "true"}
+        upgrade_stopped(cluster)
+
+        @app.task(name="mail", shared=False)
+        def mail(order: object) -> None: ...
+
+        def can_erase(address: str) -> bool:
+            result = mail.delay([[[[[address]]]]])  # deeper than Celery's `repr`
+            result.get(READY_S)
+            own = TaskFilter(task_id=result.id)
+            eventually(lambda: list(client.tasks.runs(own)), READY_S, "the run")
+            erase_runs(client, TaskFilter(text=address))
+            return not list(client.tasks.runs(own))
+
+        with Client(cluster.url) as client, running_worker(app):
+            assert not can_erase("ann@example.org")
+            finalize(cluster, tmp_path)
+            eventually(lambda: can_erase("bob@example.org"), READY_S, "a heartbeat")

@@ -30,10 +30,13 @@ CORRECTIONS = {
     # These alerts fired for queues that must have no consumers.
     r"(alarm RaftMQQueueWaits .*_age_seconds)(?=\))": rf"\1{{{WORKER_QUEUES}}}",
     r'(alarm RaftMQQueueWithoutConsumers .*state="ready")(?=})': rf"\1, {WORKER_QUEUES}",
+    r'(queue!="celery.failed")(?=, queue!="celery.unroutable")': r'\1, queue!="celery.lost"',
     # This alert was silent about most limits, and late about the others.
     r"(alarm RaftMQLimitNear .*)\) >= 0\.9": (
         r"\1 or max by (job, limit) (raftmq_limit_usage_ratio)) >= 0.8"
     ),
+    # `--lost` selects tasks too. Without either, the command still fails.
+    r"(argument raftmq task dismiss 1 ids) many": r"\1 optional many",
 }
 """Released lines that gave a wrong result. The corrected line is required instead."""
 

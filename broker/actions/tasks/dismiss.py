@@ -1,9 +1,10 @@
-"""The action that removes tasks without any consequence, because they have finished elsewhere."""
+"""The action that removes tasks without any consequence, because they need not run."""
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -13,15 +14,25 @@ from broker.actions.fields import ONLY_HTTP, InCommand
 from broker.actions.messages_as_text import not_found_text
 from broker.actions.shell_words import command_line
 from broker.actions.tasks.revoke import link_lines
-from broker.errors import PreconditionFailed
+from broker.errors import ConfigError, PreconditionFailed
+from broker.task_model.headers import listed_task_name
 from broker.wire import queues as wire
 from broker.wire.access import Role
-from broker.wire.status import count_text, excerpt
+from broker.wire.queues import LOST_OUTCOME, LOST_TASKS
+from broker.wire.status import count_text, excerpt, printable
+from broker.wire.tasks import matches_task_name
 
 if TYPE_CHECKING:
     from broker.client import Client
 
+NAMES_SHOWN: Final = 5
 _SUCCESSORS: Final = "steps that will never run"
+
+
+class _LostTask(NamedTuple):
+    id: int  #: of its message
+    task_id: str
+    task: str
 
 
 class DismissedView(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,15 +44,19 @@ class DismissedView(msgspec.Struct, frozen=True, kw_only=True):
     successors: dict[str, int]  #: how many steps of each name will not run
     unknown: int  #: tasks whose successors could not be read
     not_found: list[str]  #: IDs that have no message
-    incomplete: bool  #: `in_flight` is not 0
+    incomplete: bool  #: `in_flight` is not 0, or `not_found` is not empty
+    lost: dict[str, int] = {}  #: the part of `removed` that was kept in `celery.lost`, by task name
+    through: str = ""  #: with `lost`, pass this after a dry run to dismiss no additional tasks
 
 
 class DismissTasks(Action):
-    """Remove waiting tasks that have already finished, as after restoring a backup.
+    """Remove lost tasks that need no retry, or waiting tasks that have already finished.
+
+    Select tasks by ID, as after restoring a backup, or those in celery.lost with --lost.
 
     Unlike with a revocation, no errback runs, no stored result changes, and the history records
     nothing. The steps that follow these tasks never run. Their dead letters and the calls that were
-    merged into them go too. Lost tasks can be dismissed, but not those that a worker has received.
+    merged into them go too. A task that a worker has received cannot be dismissed.
     """
 
     command = "task dismiss"
@@ -52,19 +67,49 @@ class DismissTasks(Action):
     operation_name = "dismissTasks"
     record = "dismiss tasks"
     counted = ("removed",)
+    filter_fields = ("task",)
 
     task_ids: Annotated[
-        tuple[str, ...], InCommand(name="ids"), Meta(description="IDs of the finished tasks.")
-    ]
+        tuple[str, ...], InCommand(name="ids"), Meta(description="IDs of the tasks.")
+    ] = ()
+    lost: Annotated[
+        bool, Meta(description="Only tasks that are kept in celery.lost; without IDs, all of them.")
+    ] = False
+    task: Annotated[
+        str,
+        Meta(description="Only the lost tasks with this full or short name."),
+        InCommand(metavar="NAME"),
+    ] = ""
+    through: Annotated[
+        str,
+        Meta(description="With `lost`, the `through` of a dry run.", pattern="^[0-9]{0,20}$"),
+        ONLY_HTTP,
+    ] = ""
     force: Annotated[
         bool, Meta(description="Also dismiss only some parts of a chord, which then never ends.")
     ] = False
     vhost: Annotated[str, ONLY_HTTP] = "/"
     dry_run: Annotated[bool, ONLY_HTTP] = False
 
+    def __post_init__(self) -> None:
+        if not (self.task_ids or self.lost):
+            raise ConfigError("specify task IDs, or select the lost tasks with --lost")
+        if (self.task or self.through) and not self.lost:
+            raise ConfigError("task and through apply only to lost tasks: add --lost")
+        if self.task.isspace():
+            raise ConfigError("task is blank: specify a value or omit it")
+
     def plan(self, client: Client) -> Plan:
         seen = self._preview(client)
         shown = msgspec.structs.asdict(seen)
+        if self.lost and not seen.removed:
+            text = f"nothing to dismiss: no task in {LOST_TASKS} matches"
+            return Plan(text, shown, is_noop=True, is_incomplete=seen.incomplete)
+        if self.lost or (seen.lost and sum(seen.lost.values()) == seen.removed + seen.in_flight):
+            # Spare the tasks that are lost or sent again during the confirmation prompt.
+            self.lost, self.through = True, seen.through
+            text = f"dismiss {count_text(seen.removed, 'lost task')}"
+            return Plan(text, shown, cautions=_consequences(seen))
         if not seen.removed:
             text = "nothing to dismiss: these tasks have no waiting messages"
             notes = _in_flight_lines(seen)
@@ -72,9 +117,43 @@ class DismissTasks(Action):
         text = f"dismiss {count_text(seen.removed, 'waiting message')}"
         return Plan(text, shown, cautions=_consequences(seen))
 
+    def _lost_messages(self, client: Client) -> list[_LostTask]:
+        from broker.client.queues.selection import Selection, messages_in
+
+        ids: tuple[int, ...] = ()
+        if self.task_ids:
+            places = client.find_tasks(self.task_ids).values()
+            ids = tuple(each.id for own in places for each in own if each.queue == LOST_TASKS)
+            if not ids:
+                return []
+        chosen = Selection(LOST_TASKS, ids=ids, through=int(self.through) if self.through else None)
+        found = (
+            _LostTask(each.id, each.task_id, listed_task_name(each.headers))
+            for each in messages_in(client, chosen)
+        )
+        return [each for each in found if matches_task_name(each.task, self.task.strip() or "*")]
+
+    def _view_of_lost(self, messages: list[_LostTask]) -> DismissedView:
+        found = {each.task_id for each in messages}
+        missing = [id for id in self.task_ids if id not in found]
+        return DismissedView(
+            removed=len(messages),
+            in_flight=0,
+            dry_run=True,
+            successors={},
+            unknown=0,
+            not_found=missing,
+            incomplete=bool(missing),
+            lost=dict(Counter(each.task for each in messages).most_common()),
+            through=str(max((each.id for each in messages), default=0)),
+        )
+
     def _preview(self, client: Client) -> DismissedView:
         from broker.client.tasks.waiting_links import WaitingLinks
 
+        lost = self._view_of_lost(self._lost_messages(client))
+        if self.lost:
+            return lost
         links = WaitingLinks(client, self.task_ids)
         if not self.force and (chords := links.partly_selected_chords()):
             group, body = next(iter(chords.items()))
@@ -88,19 +167,28 @@ class DismissTasks(Action):
         traced = client.trace_tasks(self.task_ids)
         states = {(each.queue, each.id): each.state for found in traced.values() for each in found}
         in_flight = sum(state in ("checked_out", "departing") for state in states.values())
+        missing = [id for id, found in traced.items() if not found]
         return DismissedView(
             removed=len(states) - in_flight,
             in_flight=in_flight,
             dry_run=True,
             successors=links.successors(),
             unknown=links.unknown,
-            not_found=[id for id, found in traced.items() if not found],
-            incomplete=bool(in_flight),
+            not_found=missing,
+            incomplete=bool(in_flight or missing),
+            lost=lost.lost,
+            through=lost.through,
         )
 
     def act(self, client: Client) -> DismissedView:
         from broker.client.session.checks import chunked
 
+        if self.lost and not self.dry_run:
+            messages = self._lost_messages(client)
+            ids = [each.id for each in messages]
+            removed = client.remove_messages(LOST_TASKS, ids) if ids else 0
+            seen = self._view_of_lost(messages)
+            return msgspec.structs.replace(seen, removed=removed, dry_run=False)
         seen = self._preview(client)
         if self.dry_run:
             return seen
@@ -109,18 +197,24 @@ class DismissTasks(Action):
             for keys in chunked(map(wire.task_key, self.task_ids), wire.REVOKED_MAX)
         )
         in_flight = sum(map(len, client.find_tasks(self.task_ids).values()))
+        incomplete = bool(in_flight or seen.not_found)
         return msgspec.structs.replace(
-            seen, removed=removed, in_flight=in_flight, dry_run=False, incomplete=bool(in_flight)
+            seen, removed=removed, in_flight=in_flight, dry_run=False, incomplete=incomplete
         )
 
     def report(self, client: Client, answer: DismissedView) -> Report:
-        lines = f"dismissed {count_text(answer.removed, 'waiting message')}"
+        noun = "lost task" if self.lost else "waiting message"
+        lines = f"dismissed {count_text(answer.removed, noun)}"
         text = "\n".join((lines, *_consequences(answer)))
         return Report(text, msgspec.structs.asdict(answer), answer.incomplete)
 
 
 def _consequences(seen: DismissedView) -> tuple[str, ...]:
     lines = [*link_lines(_SUCCESSORS, seen.successors, seen.unknown), *_in_flight_lines(seen)]
+    if seen.lost:
+        names = [f"{count:,} {printable(name)}" for name, count in seen.lost.items()]
+        more = ", ..." if names[NAMES_SHOWN:] else ""
+        lines.append(f"lost: {', '.join(names[:NAMES_SHOWN])}{more}. {LOST_OUTCOME}")
     if seen.not_found:
         lines.append(not_found_text(seen.not_found))
     return tuple(lines)

@@ -16,6 +16,7 @@ from broker.actions.tasks.run_filters import RunFilters
 from broker.actions.times import check_not_split
 from broker.errors import ConfigError
 from broker.wire.access import Role
+from broker.wire.encoded_bodies import DECOMPRESSED_MAX
 from broker.wire.erasure import Remaining
 from broker.wire.status import count_text, printable
 
@@ -112,11 +113,6 @@ class EraseRuns(RunFilters, kw_only=True):
 
     def _notes(self, view: ErasureView) -> Iterator[str]:
         yield from _describe_remaining(view.remaining)
-        if view.runs and not view.results:
-            yield (
-                "not searched: another result backend, such as Redis. RaftMQ has no result of "
-                "these runs, so if the application uses one, delete their results there"
-            )
         if not self.containing or len(self.filters()) > 1:
             yield (
                 "not searched: failed chords and the results of unsent chain steps. To include "
@@ -187,7 +183,7 @@ def _describe_remaining(remaining: Remaining) -> Iterator[str]:
             "too large or inaccessible messages. Check the rest with `raftmq queue browse`"
         )
     if unreadable := remaining.unreadable_messages:
-        messages = count_text(sum(unreadable.values()), "compressed or encrypted message")
+        messages = count_text(sum(unreadable.values()), "encrypted or unreadable message")
         yield (
             f"not searched: {messages} in {_names_text(list(unreadable))}. Wait for the tasks or "
             "remove the messages, and erase again"
@@ -198,6 +194,28 @@ def _describe_remaining(remaining: Remaining) -> Iterator[str]:
             f"{_names_text(list(truncated))} whose arguments the history has only in part. Erase "
             "them with --task or --task-id and no phrase, or let them expire"
         )
+    remedy = "Erase their runs with --task or --task-id and no phrase, or let them expire"
+    for counts, noun in (
+        (remaining.unreadable_runs, "stored message"),
+        (remaining.unreadable_results, "result"),
+    ):
+        if counts:
+            amount = count_text(sum(counts.values()), f"encrypted or unreadable {noun}")
+            yield f"not searched: {amount} of {_names_text(list(counts))}. {remedy}"
+    if remaining.large_results:
+        yield (
+            f"not searched: {count_text(remaining.large_results, 'compressed result')} of over "
+            f"{DECOMPRESSED_MAX >> 20} MiB, in any virtual host. {remedy}"
+        )
+    if remaining.external_results:
+        yield (
+            f"not erased: the results of {count_text(remaining.external_results, 'task')} in "
+            "another result backend, such as Redis. Call `AsyncResult(id).forget()` for each. The "
+            "IDs are erased with their runs, so a repeated erasure does not list them"
+        )
+        yield from (f"  task {printable(id)}" for id in remaining.external_task_ids)
+        if more := remaining.external_results - len(remaining.external_task_ids):
+            yield f"  and {more:,} more; to list all IDs, erase in parts with --until"
     if remaining.incomplete_schedules:
         yield (
             f"not searched: unreadable schedule entries of "

@@ -77,7 +77,8 @@ class TaskDiscarded(msgspec.Struct, frozen=True, omit_defaults=True):
     task: str  #: the full name
     calls: int  #: number of calls that were removed, or that a dry run would remove
     remaining: int  #: number of calls that are still set aside; repeat the request to remove them
-    incomplete: bool = False  #: `remaining` is not 0
+    incomplete: bool = False  #: `remaining` or `unfinalized` is not 0
+    unfinalized: int = 0  #: removed tasks that the full cluster may discard, which stay PENDING
 
 
 class PauseTask(Action):
@@ -226,10 +227,12 @@ class DiscardTask(Action):
         return Plan(f"discard {calls}", shown)
 
     def act(self, client: Client) -> TaskDiscarded:
+        from broker.client.queues.removals import RemovalCheck
+
         found, queues = self._resolve(client)
         if self.dry_run:
             return found
-        done = 0
+        done, check = 0, RemovalCheck(client)
         for queue, messages in _set_aside_messages(client, found.task, queues):
             removed = client.remove_messages(queue, [each.id for each in messages])
             # A unique task is removed with all its calls. If some messages have left in the
@@ -238,11 +241,16 @@ class DiscardTask(Action):
             if done >= DISCARDED_MAX:
                 break
         remaining = sum(each.count for each in _waiting_tasks(client) if each.task == found.task)
-        return TaskDiscarded(found.task, done, remaining, bool(remaining))
+        unfinalized = check.unfinalized(queues) if done else 0
+        is_incomplete = bool(remaining or unfinalized)
+        return TaskDiscarded(found.task, done, remaining, is_incomplete, unfinalized)
 
     def report(self, client: Client, answer: TaskDiscarded) -> Report:
+        from broker.client.queues.removals import unfinalized_lines
+
         rest = f"; repeat the command for {answer.remaining:,} more" if answer.remaining else ""
         text = f"discarded {_calls_text(answer)}{rest}. {_READY_CALLS_KEPT}"
+        text = "\n".join((text, *unfinalized_lines(answer.unfinalized)))
         return Report(text, msgspec.to_builtins(answer), answer.incomplete)
 
     def _resolve(self, client: Client) -> tuple[TaskDiscarded, list[str]]:

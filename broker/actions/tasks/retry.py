@@ -1,8 +1,8 @@
 """Retries a single task by ID, for `raftmq task retry ID` and the HTTP API.
 
-If the task history has a failed run of the task, that run is retried at most once, as in a bulk
-retry. Otherwise, or with `force`, every call sends a new task, which is built from the stored
-result or message.
+If the task history has a failed run of the task, or its message is kept, that run is retried at
+most once, as in a bulk retry. Otherwise, or with `force`, every call sends a new task, which is
+built from the stored result or message.
 """
 
 from __future__ import annotations
@@ -28,10 +28,12 @@ from broker.actions.tasks.timeline.traces import body_of
 from broker.client import Content, TaskFilter, TaskRun
 from broker.client.queues.messages import Found
 from broker.client.tasks import retry
+from broker.client.tasks.failed_runs import FailedRun, read_kept_details
 from broker.client.tasks.history_lookup import TaskHistory, has_failed, read_task_history
-from broker.client.tasks.retry import FailedRun, NewMessage, Selection, Verdict
+from broker.client.tasks.kept import find_kept, is_kept, note_id, read_contents
+from broker.client.tasks.retry import NewMessage, Selection, Verdict
 from broker.client.tasks.retry_effects import EffectReader
-from broker.client.tasks.retry_message import build_retry_message, decode_kept_message
+from broker.client.tasks.retry_message import build_retry_message, decode_kept_message, retry_id
 from broker.errors import NotFound, PreconditionFailed, Refused
 from broker.protocol import task_key
 from broker.task_model.chord_keys import RETRIED_S, retried_key
@@ -40,7 +42,7 @@ from broker.task_model.links import UNKNOWN_LINKS
 from broker.task_model.progress import RESUMES
 from broker.wire.keys import KEY
 from broker.wire.plain_values import escape_surrogates
-from broker.wire.queues import PREVIEW_MAX
+from broker.wire.queues import LOST_OUTCOME, PREVIEW_MAX
 from broker.wire.retry_effects import RetryEffects
 from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import KEPT_BYTES_MAX, RESULT_KEY, RETRIABLE, is_failed_body
@@ -82,19 +84,25 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
     past = read_task_history(client, id, report_search_progress)
     if past.end is not None and is_failed_body(past.end.sent_ms, past.end.error):
         raise PreconditionFailed(
-            f"task '{id}' is the body of a failed chord and was never sent. With RaftMQ's "
-            "result backend, retrying the failed parts completes the chord, unless it contains "
-            "groups, a part was removed or revoked, or its data was erased. "
+            f"task '{id}' is the body of a failed chord and was never sent. With results in "
+            "RaftMQ or Redis, retrying the failed parts completes the chord, unless a part was "
+            "removed or revoked, or its data was erased. "
             "If no part has failed, send the chord again. "
             f"Run `{command_line('task show', id)}` to see the cause"
         )
     sent = (run for run in past.runs if not is_failed_body(run.sent_ms, run.error))
     failed = next(filter(has_failed, sent), None)
-    if failed is None:
+    kept = None if failed is None else _kept_message(client, failed)
+    if in_queue := _kept_in_queue(client, id, failed, has_copy=kept is not None):
+        run, content = in_queue
+        kept, priority = (content, run.priority), run.priority
+    elif kept is None and not how.force and (note := _earlier_retry(client, id, past, failed)):
+        return RetryOutcome(note.task_id, note.queue, already=True)
+    elif failed is None:
         return _from_result(client, id, past, how, origin)
-    kept = _kept_message(client, failed)
-    content, priority = kept or _rebuilt_message(client, failed, origin)
-    run = FailedRun.from_run(failed, has_message=True, content=content)
+    else:
+        content, priority = kept or _rebuilt_message(client, failed, origin)
+        run = FailedRun.from_run(failed, has_message=True, content=content)
     queue = how.queue or run.queue
     reader = EffectReader(client)
     found = reader.effects([run.links if kept else UNKNOWN_LINKS])
@@ -103,17 +111,22 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
     def check_errbacks() -> None:
         # A task that is rebuilt from its result has no later steps.
         if how.skip_errbacks and kept and reader.may_follow_errback(run.links):
-            ran = f"have run ({', '.join(found.errbacks)})" if found.errbacks else "are unknown"
+            lost = f" {LOST_OUTCOME}" if run.is_lost else ""
             raise PreconditionFailed(
-                f"the errbacks of task '{id}' {ran}, and may have undone its workflow. To retry "
-                "it anyway, add --no-skip-errbacks (`skip_errbacks: false` over HTTP)"
+                f"the errbacks of task '{id}' {found.errback_status()}, and may have undone its "
+                f"workflow.{lost} To retry it anyway, add --no-skip-errbacks "
+                "(`skip_errbacks: false` over HTTP)"
             )
 
     if how.force:
         check_errbacks()
     if how.force and how.dry_run:
         return RetryOutcome("", queue, effects=effects)
-    if how.force:
+    chosen = Selection(TaskFilter())
+    if not how.force or any(map(is_kept, client.find_tasks([id])[id])):
+        retry.assign_verdicts(client, chosen, [run], queue=queue)
+    # Unless force is needed, a kept task takes the path that is safe to repeat.
+    if how.force and chosen.verdicts.get(run) is not Verdict.SENT:
         retry.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
         new_id = str(uuid4())
         message = build_retry_message(content, new_id, start_over=how.start_over)
@@ -121,10 +134,13 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
         client.publish(message, "", queue, mandatory=True, priority=priority, options=options)
         retry.record_retry(client, run, queue, new_id)
         return RetryOutcome(new_id, queue, effects=effects)
-    chosen = retry.assign_verdicts(client, Selection(TaskFilter()), [run], queue=queue)
+    if not how.dry_run:
+        retry.remove_leftovers(client, chosen)
+    elif chosen.leftovers:
+        return RetryOutcome(run.new_id, queue, already=True)
     if chosen.verdicts[run] is Verdict.SENT:
         check_errbacks()
-        if kept is None:
+        if kept is None and not how.force:
             _check_no_steps_lost(client, id, chosen.letters.get(run.task_id, ()))
         if how.dry_run:
             return RetryOutcome("", queue, effects=effects)
@@ -134,6 +150,32 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
         retry.send_retry_batch(client, chosen, [new], queue)
     outcome = _outcome(client, run, chosen.verdicts[run], queue)
     return outcome if outcome.already else outcome._replace(effects=effects)
+
+
+def _kept_in_queue(
+    client: Client, id: str, failed: TaskRun | None, *, has_copy: bool
+) -> tuple[FailedRun, Content] | None:
+    """Return a task's run and its kept message, unless the history has a copy of that message."""
+    task = next(iter(find_kept(client, [id]).values()), None)
+    if task is None:
+        return None
+    if failed is None or task.is_later_than(failed.ended_ms):
+        run = FailedRun.from_kept(task)
+    elif has_copy:
+        return None
+    else:
+        run = FailedRun.from_run(failed, has_message=True).with_message(task)
+    (run,) = read_kept_details(client, [run])
+    return next(((run, content) for _, content in read_contents(client, [task.place])), None)
+
+
+def _earlier_retry(
+    client: Client, id: str, past: TaskHistory, failed: TaskRun | None
+) -> retry.Note | None:
+    """Return the record of a retry that may have removed the task's only message."""
+    if failed is not None:
+        return retry.read_retry_note(client, retry_id(failed))
+    return None if past.end is not None else retry.read_retry_note(client, note_id(id))
 
 
 def _outcome(client: Client, run: FailedRun, verdict: Verdict, queue: str) -> RetryOutcome:
@@ -147,6 +189,8 @@ def _outcome(client: Client, run: FailedRun, verdict: Verdict, queue: str) -> Re
             f"been deleted from the history; {FORCE}"
         )
     note = retry.read_retry_note(client, run.new_id)
+    if note is None and run.kept and not client.find_tasks([run.full_id])[run.full_id]:
+        note = retry.read_retry_note(client, note_id(run.full_id))
     if note is None:
         raise PreconditionFailed(
             f"task '{run.task_id}' has been queued or run again since it failed; {FORCE}"

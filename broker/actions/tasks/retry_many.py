@@ -18,6 +18,7 @@ from broker.actions.tasks.run_filters import RunFilters
 from broker.actions.times import DEPLOY
 from broker.errors import ConfigError
 from broker.wire.access import Role
+from broker.wire.queues import LOST_TASKS
 from broker.wire.retry_effects import SKIP_ERRBACKS, RetryEffects
 from broker.wire.status import count_text, printable
 from broker.wire.tasks import HistoryGap
@@ -41,8 +42,8 @@ class RerunView(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of a bulk retry.
 
     Each matching run is counted in exactly one of `sent`, `already`, `succeeded`,
-    `without_message`, `without_queue`, `unverified` and `skipped_errbacks`. With `workflow`, failed
-    errbacks and chord bodies that were never sent are not counted.
+    `without_message`, `without_queue`, `unverified`, `dismissed` and `skipped_errbacks`. With
+    `workflow`, failed errbacks and chord bodies that were never sent are not counted.
     """
 
     sent: int  #: retried; with `dry_run`, would be retried
@@ -52,7 +53,11 @@ class RerunView(msgspec.Struct, frozen=True, kw_only=True):
     not_kept: int = 0  #: the part of `without_message` that is due to `keep_arguments=False`
     without_queue: int  #: skipped: the queue no longer exists
     unverified: int = 0  #: skipped: later runs have been deleted, so it may have succeeded since
-    lost: int  #: retried tasks that were lost with a worker and may have partly run
+    dismissed: int = 0  #: skipped: it was lost, and has been dismissed
+    lost: int  #: retried tasks that were lost, and so may have run partly or finished
+    still_kept: int = 0  #: skipped tasks that stay in `celery.lost`
+    awaiting_worker: list[str] = []  #: queues with lost tasks that a worker has yet to keep
+    cleared: int = 0  #: the part of `already` whose kept message an interrupted retry had left
     names: dict[str, int]  #: number of retried tasks, by task name
     tasks: list[RerunTask]  #: the first 100 retried tasks
     since_ms: int
@@ -69,7 +74,7 @@ class RerunView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RunAgain(RunFilters, kw_only=True):
-    """Retry failed tasks, once each, from the messages stored in the task history.
+    """Retry failed tasks, once each, from the task history or from their kept messages.
 
     Select tasks with filters, --workflow or a TASK_ID. Each retry is sent to the queue in which
     the task failed. It has a new ID, the failed task as its parent, a reset retry count, and the
@@ -95,6 +100,7 @@ class RunAgain(RunFilters, kw_only=True):
     record = "run tasks again"
     counted = ("sent",)
     masked = ("text",)
+    filter_fields = (*RunFilters.filter_fields, "workflow")
 
     workflow: Annotated[
         str,
@@ -125,10 +131,13 @@ class RunAgain(RunFilters, kw_only=True):
 
     def _retry(self, client: Client, *, dry_run: bool) -> RerunView:
         from broker.actions.tasks.workflows.retry import select_steps
+        from broker.client.tasks.kept import awaiting_worker
         from broker.client.tasks.retry import Verdict, select_retries, send_retries
         from broker.client.tasks.retry_effects import EffectReader
 
         wanted = self.task_filter(client)
+        # Before the search, so that it finds a task that is kept in the meantime.
+        unkept = [] if self.workflow else awaiting_worker(client, wanted)
         if id := self.workflow.strip():
             chosen, warnings, repeated = select_steps(client, id, wanted, report_progress)
         else:
@@ -136,6 +145,7 @@ class RunAgain(RunFilters, kw_only=True):
         chosen.verdicts = {
             run: verdict for run, verdict in chosen.verdicts.items() if self.selects_task(run.task)
         }
+        chosen.leftovers = [run for run in chosen.leftovers if run in chosen.verdicts]
         runs = chosen.runs(Verdict.SENT)
         if id and not runs and not warnings:
             warnings = _other_obstacles(client, id, has_retries=bool(chosen.verdicts))
@@ -148,10 +158,17 @@ class RunAgain(RunFilters, kw_only=True):
         sent, skipped = chosen.runs(Verdict.SENT), chosen.runs(Verdict.SKIPPED_ERRBACKS)
         again = [name for run in sent for name in set(repeated.get(run.new_id, ()))]
         effects = reader.effects((run.links for run in sent), warnings, again)
+        selected = {run.task_id for run in chosen.verdicts if run.is_lost}
+        unkept = [each for each in unkept if each.end.task_id not in selected]
+        queues = sorted({each.origin for each in unkept if self.selects_task(each.end.task)})
         return RerunView(
             **chosen.counts(),
             not_kept=sum(not run.keeps_arguments for run in chosen.runs(Verdict.WITHOUT_MESSAGE)),
             lost=sum(run.is_lost for run in sent),
+            dismissed=sum(self.selects_task(run.task) for run in chosen.dismissed),
+            still_kept=chosen.left_in_lost(),
+            awaiting_worker=queues,
+            cleared=len(chosen.leftovers),
             names=dict(Counter(run.task for run in sent).most_common()),
             tasks=[RerunTask(run.task_id, run.new_id) for run in sent[:LISTED_MAX]],
             since_ms=chosen.wanted.since_ms,
@@ -162,7 +179,8 @@ class RunAgain(RunFilters, kw_only=True):
             skipped_names=dict(Counter(run.task for run in skipped).most_common()),
             skipped_lost=sum(run.is_lost for run in skipped),
             skipped_effects=reader.effects(run.links for run in skipped),
-            incomplete=bool(id and effects.warnings) or _leaves_failures(chosen, effects),
+            incomplete=bool(queues or (id and effects.warnings))
+            or _leaves_failures(chosen, effects),
         )
 
     def _effect_lines(self, seen: RerunView) -> list[str]:
@@ -171,13 +189,23 @@ class RunAgain(RunFilters, kw_only=True):
             lines.append("this does not complete the workflow")
         if seen.skipped_errbacks:
             lines.append(ERRBACKS_HINT)
+        lines += (
+            f"a lost task has yet to be finalized: start a worker for queue '{printable(name)}' if "
+            "it has none, and repeat this command"
+            for name in seen.awaiting_worker
+        )
+        if seen.still_kept:
+            lines.append(
+                f"{count_text(seen.still_kept, 'task')} will stay in {LOST_TASKS}; run "
+                "`raftmq task dismiss --lost` to clear those that need no retry"
+            )
         return lines
 
     def plan(self, client: Client) -> Plan:
         seen = self._retry(client, dry_run=True)
         effects = self._effect_lines(seen)
         shown, others = msgspec.structs.asdict(seen), _skipped_text(seen)
-        if not seen.sent:
+        if not (seen.sent or seen.cleared):
             no_match = f"no failed tasks match in virtual host '{printable(client.address.vhost)}'"
             if self.workflow:
                 no_match = "no failed steps of this workflow match"
@@ -200,12 +228,14 @@ class RunAgain(RunFilters, kw_only=True):
         more = ", ..." if names[NAMES_SHOWN:] else ""
         notes = _shortened(seen, ", ".join(names[:NAMES_SHOWN]) + more)
         if seen.lost:
-            notes.append(f"{seen.lost:,} lost with a worker, possibly after running partway")
+            notes.append(f"{seen.lost:,} lost, which may have run partly or even finished")
+        if seen.cleared:
+            notes.append(f"remove {count_text(seen.cleared, 'kept message')} already retried")
         if others:
             notes.append(f"skipped: {others}")
         if seen.gap:
             notes.append(gap_text(seen.gap))
-        text = f"retry {count_text(seen.sent, 'task')} ({'; '.join(notes)})"
+        text = f"retry {count_text(seen.sent, 'task')} ({'; '.join(filter(None, notes))})"
         return Plan(text, shown, cautions=tuple(effects))
 
     def act(self, client: Client) -> RerunView:
@@ -235,7 +265,9 @@ def _leaves_failures(chosen: Selection, effects: RetryEffects) -> bool:
         run.links.chord for run, verdict in chosen.verdicts.items() if verdict in handled
     )
     has_gap = bool(chosen.gap and chosen.wanted.since_ms)
-    return has_gap or any(not (run.is_chord_body and repairs_chords) for run in left)
+    if has_gap or chosen.left_in_lost():
+        return True
+    return any(not (run.is_chord_body and repairs_chords) for run in left)
 
 
 def _other_obstacles(client: Client, id: str, *, has_retries: bool) -> list[str]:
@@ -261,12 +293,13 @@ def _skipped_text(seen: RerunView) -> str:
     reasons = (
         (errbacks.after_errback, f"whose errbacks ran {names}"),
         (seen.skipped_errbacks - errbacks.after_errback, "whose errbacks are unknown"),
-        (seen.already, "already retried"),
+        (seen.already, "already retried or run again"),
         (seen.succeeded, "since succeeded"),
+        (seen.dismissed, "dismissed (retry by ID)"),
         (seen.not_kept, "whose arguments were not kept (keep_arguments=False)"),
         (
             seen.without_message - seen.not_kept,
-            "without a message in the history (too large, or a chord's body)",
+            "without a stored message (too large, or a chord's body)",
         ),
         (seen.without_queue, "whose queue no longer exists"),
         (seen.unverified, "that may have succeeded in a deleted run (retry by ID with --force)"),

@@ -28,7 +28,8 @@ class RevokedView(msgspec.Struct, frozen=True):
     dry_run: bool
     unfinished: list[str] = []  #: in a dry run, the tasks that may still run, unlike dead letters
     not_found: list[str] = []  #: tasks without a message, which have finished or are not sent yet
-    incomplete: bool = False  #: `not_found` has tasks, which are not revoked
+    unfinalized: int = 0  #: removed tasks that the full cluster may discard, which stay PENDING
+    incomplete: bool = False  #: `not_found` has tasks, or `unfinalized` is not 0
 
 
 class RevokeTasks(Action):
@@ -74,15 +75,22 @@ class RevokeTasks(Action):
         return Plan(f"revoke {tasks} ({counts})", shown, cautions=cautions)
 
     def act(self, client: Client) -> RevokedView:
+        from broker.client.queues.removals import RemovalCheck
         from broker.client.tasks.revocable import preview_revocation
 
-        missing = self._not_found(client)
+        missing, unfinalized = self._not_found(client), 0
         if self.dry_run:
             counts = preview_revocation(client, self.task_ids)._asdict()
         else:
+            check = RemovalCheck(client)
             counts = client.revoke_tasks(self.task_ids)._asdict()
+            unfinalized = check.unfinalized() if counts["removed"] else 0
         return RevokedView(
-            **counts, dry_run=self.dry_run, not_found=missing, incomplete=bool(missing)
+            **counts,
+            dry_run=self.dry_run,
+            not_found=missing,
+            unfinalized=unfinalized,
+            incomplete=bool(missing or unfinalized),
         )
 
     def _not_found(self, client: Client) -> list[str]:
@@ -94,12 +102,17 @@ class RevokeTasks(Action):
         return [id for id in absent if states.get(id) != "REVOKED"]
 
     def report(self, client: Client, answer: RevokedView) -> Report:
+        from broker.client.queues.removals import unfinalized_lines
+
         held = f"marked {answer.marked} in flight as revoked"
         shown: dict[str, object] = {"removed": answer.removed, "marked": answer.marked}
         lines = [f"removed {count_text(answer.removed, 'waiting message')}, {held}"]
         if answer.not_found:
             shown["not_found"] = answer.not_found
             lines.append(not_found_text(answer.not_found))
+        if answer.unfinalized:
+            shown["unfinalized"] = answer.unfinalized
+            lines += unfinalized_lines(answer.unfinalized)
         return Report("\n".join(lines), shown, answer.incomplete)
 
 

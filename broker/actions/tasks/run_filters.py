@@ -164,7 +164,7 @@ class RunFilters(Action, kw_only=True):
 
 
 _FIELDS: Final = msgspec.structs.fields(RunFilters)
-FILTER_NAMES: Final = tuple(field.encode_name for field in _FIELDS)
+RunFilters.filter_fields = tuple(field.encode_name for field in _FIELDS)
 
 
 def parse_period(client: Client, since: str, until: str) -> tuple[int | None, int]:

@@ -16,7 +16,7 @@ from broker.actions.tasks.history_as_text import (
 )
 from broker.tables import Cell, Columns, fields, format_item_table
 from broker.task_model.labels import label_of
-from broker.wire.queues import UNROUTABLE_TASKS, state_label
+from broker.wire.queues import FAILED_TASKS, LOST_OUTCOME, LOST_TASKS, UNROUTABLE_TASKS, state_label
 from broker.wire.status import printable, timestamp_text
 from broker.wire.task_ends import INTERRUPTED
 
@@ -172,7 +172,14 @@ def _error_text(result: TaskResult) -> str:
 def _retry_fields(seen: TaskView, run: TaskRun | None) -> list[tuple[str, Cell]]:
     if seen.again_id:
         return [("retried", f"as {seen.again_id}")]
-    if (
+    queues = {place.queue for place in seen.found}
+    if LOST_TASKS in queues:
+        return [
+            ("kept", f"in {LOST_TASKS}. {LOST_OUTCOME}"),
+            ("to retry", command_line("task retry", seen.task_id)),
+            ("to dismiss", command_line("task dismiss", seen.task_id)),
+        ]
+    if FAILED_TASKS in queues or (
         run is not None
         and run.can_run_again
         and seen.state in ("FAILURE", "REJECTED", "LOST", "DEAD")

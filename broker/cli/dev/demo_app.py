@@ -10,12 +10,9 @@ import os
 
 from celery import Celery
 
-from kombu_transport import safe_defaults
-
 URL = os.environ.get("RAFTMQ_DEMO_URL", "raftmq://127.0.0.1:7650//")
 
 app = Celery("raftmq_demo", broker=URL, backend=URL)
-safe_defaults(app)
 
 
 @app.task(name="raftmq_demo.record")  # type: ignore[untyped-decorator]

@@ -24,7 +24,7 @@ from broker.client.cache.copies import CachedData, CacheSettings
 from broker.client.cache.memoized import CallKeys, Key, Memoized, P, T
 from broker.client.cache.plans import Plan
 from broker.client.cache.serializers import serializer_of
-from broker.client.scopes import callers_schema
+from broker.client.scopes import callers_scope
 from broker.client.session.awaiting import run
 from broker.client.session.checks import (
     SECONDS_MAX,
@@ -232,7 +232,7 @@ class Cache(CacheCalls):
 
     def _scope(self) -> object:
         """Return the tenant to which a memoized result belongs, or None."""
-        return callers_schema()
+        return callers_scope()
 
     # --- statistics -----------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from broker.client.queues.consuming import ConsumerManager
 from broker.client.queues.deliveries import FETCH_CONSUMER_ID, Consumer, Delivery
 from broker.client.queues.keys import checked_hold_ms
 from broker.client.queues.prefetch import ChannelWindow
+from broker.client.queues.start_marks import StartMark
 from broker.client.session.calls import Call
 from broker.client.session.checks import (
     check_name,
@@ -79,14 +80,24 @@ class Channel:
         """Prefer the queues of earlier consumers. Call this before starting any consumer."""
         self._window.ranks = {}
 
-    def _count_begun(self) -> None:
+    def _count_begun(self, is_on: bool = True) -> None:
         """Let messages keep their prefetch slots from `begin` to `end`, and never read ahead."""
-        self._window.counts_begun = True
+        self._checked_io().submit(self._consuming.handover.count_begun, self._window, is_on)
 
     def _free_slot(self, delivery: Delivery) -> None:
         """Let a buffered message take the slot of a finished one that is not settled yet."""
         if delivery._has_slot:
             self._io.submit(self._consuming.handover.free_slot, delivery)
+        else:  # `_count_begun` must not give it a slot again
+            self._io.submit_later(self._consuming.handover.free_slot, delivery)
+
+    def _mark_start(self, mark: StartMark) -> None:
+        """Like `begin`, but the work waits for the broker's response. Settle it with `end`."""
+        self._checked_io().submit(self._consuming.marks.request, mark)
+
+    def _call_from_loop(self, callback: Callable[[], object]) -> None:
+        """Have the thread that reads the session's events make a call; see `Events.call_soon`."""
+        self._consuming.events.call_soon(callback)
 
     def consume(
         self,

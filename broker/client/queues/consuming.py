@@ -45,6 +45,7 @@ from broker.client.queues.deliveries import (
 from broker.client.queues.events import AUTO_ACK_BATCH, Events
 from broker.client.queues.handover import Handover
 from broker.client.queues.prefetch import ChannelWindow, ConsumerCredit
+from broker.client.queues.start_marks import StartMarks
 from broker.client.session.calls import Barrier, Call
 from broker.client.session.core import MessageHandlers, SessionComponent
 from broker.client.session.sender import Build, Refused, Sender
@@ -62,6 +63,7 @@ RANKS_KEPT = 10_000
 
 _ACK, _REQUEUE, _RELEASE = int(Outcome.ACK), int(Outcome.REQUEUE), int(Outcome.RELEASE)
 _BEGUN, _ENDED = int(Outcome.BEGUN), int(Outcome.ENDED)
+_STARTS = (_BEGUN, int(Outcome.MARK), int(Outcome.UNMARK))  #: these leave a message in flight
 _DECLINED = -1  #: stands in for an outcome in `QueueCheckouts.settling`
 
 
@@ -91,6 +93,7 @@ class ConsumerManager(SessionComponent):
             self._send_windows,
             lambda deliveries: self.settle(deliveries, _RELEASE),
         )
+        self.marks = StartMarks(sender.lease_clock, self._settle_start)
 
     # --- application calls ----------------------------------------------------------------
 
@@ -164,19 +167,21 @@ class ConsumerManager(SessionComponent):
             del checkouts.held[id]
             consumer = delivery.consumer
             credit = consumer.credit
-            keeps_slot = outcome == _BEGUN and consumer.window.counts_begun and delivery._has_slot
+            keeps_slot = outcome in _STARTS and consumer.window.counts_begun and delivery._has_slot
             if credit is not None and keeps_slot:
                 credit.begun.add(delivery)
                 self._send_window(consumer)  # before the settlement, or the shard would refill it
             elif credit is not None:
                 self.handover.free_slot(delivery, outcome == _ACK)
                 consumer.window.settle(credit)
+                if outcome in _STARTS:
+                    credit.slotless.add(delivery)
             if checkouts.lost:
                 if credit is not None and not keeps_slot:
                     consumer.window.settle_confirmed(credit, 1)
                 continue
             checkouts.settling[id] = (outcome, delivery.message.count)
-            if delivery.end and outcome != _BEGUN:
+            if delivery.end and outcome not in _STARTS:
                 self._ends[checkouts, id] = delivery.end
             key = (None if keeps_slot else consumer, checkouts, outcome)
             ids = settling.get(key)
@@ -186,7 +191,9 @@ class ConsumerManager(SessionComponent):
                 ids.append(id)
 
     def end(self, delivery: Delivery, outcome: int = _ENDED) -> None:
-        """Queue the final settlement of a message that was acknowledged early with `BEGUN`."""
+        """Queue the final settlement of a message that has been sent `BEGUN` or a start mark."""
+        if outcome != _ENDED and self.marks.on_end(delivery):
+            self._flush_settlements()
         self.handover.free_slot(delivery)
         checkouts, id = delivery.checkouts, delivery.message.id
         if not checkouts.lost:
@@ -194,6 +201,13 @@ class ConsumerManager(SessionComponent):
             self._settling.setdefault((None, checkouts, outcome), []).append(id)
             if delivery.end:
                 self._ends[checkouts, id] = delivery.end
+
+    def _settle_start(self, delivery: Delivery, outcome: int) -> None:
+        checkouts, id = delivery.checkouts, delivery.message.id
+        if checkouts.held.get(id) is delivery:
+            self.settle((delivery,), outcome)
+        else:  # an earlier mark has freed its prefetch slot
+            self._settling.setdefault((None, checkouts, outcome), []).append(id)
 
     def send_after_settlement(
         self, delivery: Delivery, operation: Build, fallback: Build | None = None
@@ -291,6 +305,7 @@ class ConsumerManager(SessionComponent):
     def finish_turn(self, in_service: bool) -> None:
         if self.events.taken:
             self.settle(self.events.drain_taken(), _ACK)
+        self.marks.expire()
         for window in tuple(self._windows):
             if not (window.dirty or window.ahead.extra):
                 continue
@@ -308,6 +323,8 @@ class ConsumerManager(SessionComponent):
 
     def due_ms(self, in_service: bool) -> int | None:
         due_ms = self._flush_at_ms
+        if (at_ms := self.marks.due_ms()) is not None:
+            due_ms = min(at_ms, due_ms or at_ms)
         for window in self._windows:
             if in_service and window.ahead.extra and (at_ms := self.handover.due_ms(window)):
                 due_ms = min(at_ms, due_ms or at_ms)
@@ -533,7 +550,7 @@ class ConsumerManager(SessionComponent):
         known, self._ends, self._flush_at_ms = self._ends, {}, None
         for (consumer, checkouts, outcome), ids in settling.items():
             ends = [known.get((checkouts, id), b"") for id in ids] if known else []
-            if outcome == _BEGUN or not any(ends):
+            if outcome in _STARTS or not any(ends):
                 ends = []
             for part in _settlement_slices(len(ids), ends):
                 self._settle(consumer, checkouts, outcome, tuple(ids[part]), tuple(ends[part]))
@@ -546,7 +563,7 @@ class ConsumerManager(SessionComponent):
         ids: tuple[int, ...],
         ends: tuple[bytes, ...],
     ) -> None:
-        # Treat a rejection as success: it means that the queue or the messages no longer exist.
+        # A rejection means that the queue or the messages no longer exist. Only marks need to know.
         answered = self._settlement_callback(consumer, checkouts, outcome, ids)
         # With several consumers, another one may need the slot that the confirmation frees.
         may_wait = bool(ends) and (consumer is None or len(consumer.window.credits) == 1)
@@ -566,14 +583,17 @@ class ConsumerManager(SessionComponent):
     ) -> Callable[[object], None]:
         """Return the callback that handles the broker's response to a settlement."""
         sent_ms = self._sender.lease_clock()
+        on_mark = self.marks.on_send(checkouts, outcome, ids) if outcome in _STARTS else None
 
-        def on_response(_: object) -> None:
+        def on_response(response: object) -> None:
+            if on_mark is not None:
+                on_mark(response)
             if consumer is not None and consumer.credit is not None:
                 consumer.window.settle_confirmed(consumer.credit, len(ids))
                 consumer.window.ahead.round_trips_ms.append(self._sender.lease_clock() - sent_ms)
             if checkouts.lost:
                 return
-            for id in ids if self._afterward and outcome != _BEGUN else ():
+            for id in ids if self._afterward and outcome not in _STARTS else ():
                 for operation, refused in self._afterward.pop((checkouts, id), ()):
                     if outcome in (_ACK, _ENDED, Outcome.DROP):
                         self._sender.send(operation, refused=refused)

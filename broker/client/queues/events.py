@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from typing import TypeAlias
 
 from broker.client.queues.deliveries import ConsumerCancelled, Delivery
@@ -29,6 +30,7 @@ class Events(Mailbox[Event]):
         """`no_ack` deliveries that the application has taken but that are not yet acknowledged."""
         self._ready: WakeSignal | None = None
         self._signalled = False
+        self._due: Callable[[], object] | None = None
 
     # --- I/O thread interface -------------------------------------------------------------
 
@@ -64,11 +66,19 @@ class Events(Mailbox[Event]):
             self._clear_ready_signal(io)
         return ready.fd
 
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        """Have the next `take` begin with `callback`, which replaces a pending one. Thread-safe."""
+        self._due = callback
+        self.announce()
+
     def is_empty(self) -> bool:
-        return not self.queue
+        return not self.queue and self._due is None
 
     def take(self, io: IoThread) -> Event | None:
         io.check()
+        if (due := self._due) is not None:
+            self._due = None
+            due()
         events = self.queue
         while True:
             try:
@@ -95,6 +105,6 @@ class Events(Mailbox[Event]):
         # The order matters: a signal from the I/O thread in between must not be lost.
         ready.clear()
         self._signalled = False
-        if self.queue or io.error is not None:
+        if not self.is_empty() or io.error is not None:
             self._signalled = True
             ready.set()

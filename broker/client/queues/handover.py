@@ -60,19 +60,31 @@ class Handover:
 
     def free_slot(self, delivery: Delivery, has_run: bool = True) -> None:
         """Free the slot of a delivery, which stays in flight until it is settled. Idempotent."""
+        window, credit = delivery.consumer.window, delivery.consumer.credit
         if not delivery._has_slot:
+            if credit is not None:
+                credit.slotless.discard(delivery)
             return
         delivery._has_slot = False
-        window = delivery.consumer.window
         window.active -= 1
         window.dirty = True
-        credit = delivery.consumer.credit
         if credit is not None and delivery in credit.begun:
             self.send_windows(window.end_begun(credit, delivery))
         if window.ahead.is_pool and not has_run and delivery.message.ending < REMOVED:
             window.ahead.backlog = 0  # the process may still be busy
         elif window.may_read_ahead:
             window.ahead.record_run(delivery._since_ms, self.clock())
+
+    def count_begun(self, window: ChannelWindow, is_on: bool) -> None:
+        """Set whether begun messages occupy slots. Those that are running get theirs back."""
+        window.counts_begun = is_on
+        if not is_on:
+            return
+        self.stop_read_ahead(window)
+        for credit in window.credits:
+            for delivery in credit.slotless:
+                delivery._has_slot = True
+            window.recount_begun(credit)
 
     def advance(self, window: ChannelWindow, in_service: bool) -> None:
         """Fill free slots from the buffer, and start, extend or stop read-ahead."""

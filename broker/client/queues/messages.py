@@ -6,7 +6,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -15,10 +15,18 @@ import msgspec
 from broker import protocol as p
 from broker.client.session.checks import check_name, check_text, chunked
 from broker.client.session.session import Session
-from broker.errors import InvalidArgument
+from broker.errors import InvalidArgument, PreconditionFailed
 from broker.protocol import task_key
 from broker.wire.keys import KEY
-from broker.wire.queues import REVOKED_MAX, SELECTED_MAX, TASKS_MAX, MessageView, PageView
+from broker.wire.queues import (
+    LIMIT_MAX,
+    REVOKED_MAX,
+    SELECTED_MAX,
+    TASKS_MAX,
+    MessageView,
+    PageView,
+    PayloadPage,
+)
 
 
 class Page(NamedTuple):
@@ -135,6 +143,20 @@ class Messages(Session):
         """Return a message by id, whatever its state, or None if it is not in the queue."""
         page = self.browse(queue, ids=(id,), preview=preview, timeout=timeout)
         return page.messages[0] if page.messages else None
+
+    def _read_payloads(self, queue: str, ids: Iterable[int]) -> Iterator[tuple[int, bytes]]:
+        """Yield the ID and the whole payload of those of the messages that are in the queue."""
+        left = tuple(ids)
+        while part := left[:LIMIT_MAX]:
+            reply = self.call(partial(p.Browse, queue=queue, ids=part, whole=True), None)
+            if "payloads" not in reply:
+                raise PreconditionFailed(
+                    "a node of an earlier release cannot return a kept task's message: upgrade "
+                    "all nodes first"
+                )
+            page = msgspec.convert(reply, PayloadPage)
+            yield from page.payloads
+            left = left[page.looked :]
 
     def find_tasks(
         self, task_ids: Iterable[str], *, timeout: float | None = None

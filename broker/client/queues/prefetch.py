@@ -69,6 +69,7 @@ class ConsumerCredit:
     rank: int = 0  #: see `ChannelWindow.ranks`
     begun: set[object] = field(default_factory=set)
     """Deliveries that still count as `held`, but that the shard has stopped counting."""
+    slotless: set[Any] = field(default_factory=set)  #: begun deliveries that are not `held`
 
 
 @dataclass(slots=True, eq=False)
@@ -167,6 +168,17 @@ class ChannelWindow:
             return []
         credit.raising = True
         return [credit]
+
+    def recount_begun(self, credit: ConsumerCredit) -> None:
+        """Count a consumer's `slotless` messages as `begun`, which leaves the shard's window."""
+        count = len(credit.slotless)
+        credit.begun |= credit.slotless
+        credit.slotless.clear()
+        credit.held += count
+        credit.window += count
+        self.unsettled += count
+        self.active += count
+        self.dirty = True
 
     def window_confirmed(self, credit: ConsumerCredit) -> None:
         """Record that the broker has confirmed the consumer's latest window."""

@@ -10,6 +10,7 @@ the action stops after examining the number of messages that `count_in_state` co
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -19,8 +20,10 @@ from typing import Any, NamedTuple, TypeAlias
 
 from broker.client.queues.messages import Messages, Page
 from broker.client.queues.statuses import own_queues, require_counts
+from broker.client.results import Results
 from broker.client.session.checks import chunked
 from broker.errors import NotFound
+from broker.task_model.dead_letters import outcome_key
 from broker.wire.queues import LIMIT_MAX, UNROUTABLE_TASKS, MessageView
 
 Cursor: TypeAlias = "tuple[int, ...] | None"
@@ -44,6 +47,7 @@ class Selection(NamedTuple):
     older_than: float | None = None  #: minimum age in seconds
     ids: tuple[int, ...] = ()  #: only these message ids, regardless of state
     ids_in_state: bool = False  #: apply `state` to `ids` as well
+    through: int | None = None  #: highest message ID, which excludes later arrivals
 
     @property
     def is_all(self) -> bool:
@@ -91,13 +95,14 @@ def pages(
         "task_id": chosen.task_id,
         "older_than": chosen.older_than,
     }
+    through = math.inf if chosen.through is None else chosen.through
     for ids in chunked(chosen.ids, LIMIT_MAX):
         found = messages_by_id(client, chosen.queue, ids, preview, state=chosen.state, **filters)
-        page = Page(list(found), None, len(ids))
+        page = Page([each for each in found if each.id <= through], None, len(ids))
         yield filter_by_state(page, chosen.state) if chosen.ids_in_state else page
     while not chosen.ids:
         page = client.browse(chosen.queue, chosen.state, after, size, preview=preview, **filters)
-        yield page
+        yield page._replace(messages=[each for each in page.messages if each.id <= through])
         if (after := page.next) is None:
             break
 
@@ -221,9 +226,19 @@ def remove(client: Messages, queue: str, *, dry_run: bool = False) -> Action:
 
 def wake(client: Messages, queue: str, *, dry_run: bool = False) -> Action:
     """Return an action that makes scheduled or parked messages ready."""
-    return _make_action(
+    make_ready = _make_action(
         partial(client.wake_messages, queue), _skip_unless_wakeable, dry_run=dry_run
     )
+
+    def action(messages: list[MessageView]) -> ActionResult:
+        # A worker that died just after parking a task has left the claim of its failure, which
+        # the next worker would complete instead of running the task.
+        parked = [each for each in messages if each.state == "parked" and each.task_id]
+        if parked and not dry_run:
+            Results(client)._delete_many(outcome_key(queue, e.id, e.headers["id"]) for e in parked)
+        return make_ready(messages)
+
+    return action
 
 
 def move(

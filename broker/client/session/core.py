@@ -171,7 +171,9 @@ class SessionCore:
 
         Sending the node an operation from a higher level would end the session.
         """
-        self.enabled = 0  #: the feature level that the whole cluster has enabled, if it is known
+        #: the feature level that the whole cluster has enabled, as of the last heartbeat, or 0
+        self.enabled = 0
+        self.cluster = ""  #: the cluster's ID, or "" if only nodes before 0.6.0 have answered
         self.in_service = False  #: the node has accepted the session on this link
         #: set if the node rejected this link, in which case another node should be tried
         self.denied: Denied | None = None
@@ -387,6 +389,7 @@ class SessionCore:
         self.nodes, self.body_bytes_max = answer.nodes, answer.body_bytes_max
         self.header_bytes_max, self.feature = answer.header_bytes_max, answer.feature
         self.enabled = max(self.enabled, answer.enabled)
+        self.cluster = answer.cluster or self.cluster
         self.in_service, self.why = True, ""
         self._repeat_all = resumed
         for part in self.parts:

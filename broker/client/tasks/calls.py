@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
+from broker.client.session.checks import chunked
 from broker.client.session.sender import Build
 from broker.client.tasks.gaps import find_gap
 from broker.client.tasks.runs import RunPage, TaskRun, to_task_run
@@ -18,8 +21,9 @@ from broker.wire.expected_errors import encode_report
 from broker.wire.failure_folding import EXACT_CAUSES_MAX, fold_causes
 from broker.wire.key_runs import CountKeyRuns, FoundKeyRuns
 from broker.wire.live_tasks import LiveFilter, ScannedTasks, ScanTasks, Stage
+from broker.wire.queues import KEPT_QUEUES, TASKS_MAX, FindTasks
 from broker.wire.task_counts import unpack_states
-from broker.wire.task_ends import KeptMessage, TaskEnd
+from broker.wire.task_ends import FAILED_NAMES, KeptMessage, TaskEnd
 from broker.wire.tasks import COARSE_MS, FINE_MS, SPANS_MS, TaskFilter
 
 ALL: Final = TaskFilter()
@@ -64,7 +68,8 @@ class Tasks:
             tracebacks: Include the tracebacks of failed runs.
             within: Seconds after which to return a partial page. None searches until the page is
                 full or the history is exhausted.
-            check_gap: Set `gap` on the last page, which takes another request.
+            check_gap: Set `gap` on the last page, and `can_run_again` for tasks whose message only
+                a queue keeps. This takes further requests.
         """
         ends = None if within is None else time.monotonic() + within
         runs: list[TaskRun] = []
@@ -74,7 +79,24 @@ class Tasks:
             after = found.next
             if after is None or len(runs) >= limit or (ends and time.monotonic() >= ends):
                 gap = self.gap(wanted, timeout=timeout) if check_gap and after is None else None
+                runs = self._with_kept_messages(runs, timeout) if check_gap else runs
                 return RunPage(runs=runs, next=found.next, left=found.left, gap=gap)
+
+    def _with_kept_messages(self, runs: list[TaskRun], timeout: float | None) -> list[TaskRun]:
+        """Set `can_run_again` for the failed runs whose message only a queue has."""
+        lacking = [run for run in runs if run.state in FAILED_NAMES and not run.can_run_again]
+        kept = {
+            id
+            for ids in chunked(dict.fromkeys(run.task_id for run in lacking), TASKS_MAX)
+            for id, queue, *_ in self._call(partial(FindTasks, task_ids=ids), timeout)
+            if queue in KEPT_QUEUES
+        }
+        return [
+            replace(run, can_run_again=True)
+            if run.task_id in kept and run.state in FAILED_NAMES
+            else run
+            for run in runs
+        ]
 
     def gap(
         self, wanted: TaskFilter = ALL, *, timeout: float | None = None

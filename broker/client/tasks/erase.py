@@ -20,13 +20,12 @@ from broker.client.queues.statuses import own_queues, require_counts
 from broker.client.schedule_store import ScheduleStore, applications
 from broker.client.schedules import Entry, encode_entry
 from broker.client.session.checks import KEY_BYTES_MAX, chunked
-from broker.client.tasks.erase_messages import search_queue
+from broker.client.tasks.erase_messages import matching_kept_tasks, search_queue
+from broker.client.tasks.failed_runs import FailedRun, ProgressReporter, latest_final_runs
+from broker.client.tasks.kept import KeptTask
 from broker.client.tasks.retry import (
     BATCH,
-    FailedRun,
-    ProgressReporter,
     find_dead_letters,
-    latest_final_runs,
     read_retry_notes,
     remove_dead_letters,
     stored_states,
@@ -37,7 +36,7 @@ from broker.task_model.chord_keys import BODY
 from broker.wire import erasure as wire
 from broker.wire.erasure import ERASED_MAX, ChordCopy, Erasable, Remaining, Source
 from broker.wire.phrases import Phrase
-from broker.wire.task_ends import FAILED, PROGRESS_KEY, EndState
+from broker.wire.task_ends import FAILED, PROGRESS_KEY, RESULT_KEY, EndState, ResultPlace
 from broker.wire.tasks import TaskFilter
 
 if TYPE_CHECKING:
@@ -105,14 +104,27 @@ def erase_runs(
         _find_schedule_entries(client, wider, remaining)
         for step in _search(client, Source.RESULTS, wanted, progress, embedded):
             erasure.add_results(erasure.select(Source.RESULTS, step.found))
-    truncated = Counter[str]()
+            remaining.large_results += step.unsearched.large_results
+    else:
+        progress("searching the kept tasks")
+        kept = matching_kept_tasks(client, wanted, embedded=embedded)
+        erasure.add_kept_tasks(each for each in kept if selects_task(each.end.task))
+    truncated, unreadable = Counter[str](), Counter[str]()
+    unreadable_results: dict[str, str] = {}
     for source, add in ((Source.LAST_ERRORS, erasure.add_errors), (Source.RUNS, erasure.add_runs)):
         for step in _search(client, source, wanted, progress, embedded):
             add(erasure.select(source, [each for each in step.found if selects_task(each.task)]))
             truncated.update(step.truncated)
-    remaining.truncated_runs = {
-        name: n for name, n in truncated.most_common() if selects_task(name)
-    }
+            unreadable.update(step.unsearched.messages)
+            unreadable_results |= _with_results(client, step.unsearched.results)
+
+    def selected(counts: Counter[str]) -> dict[str, int]:
+        return {name: count for name, count in counts.most_common() if selects_task(name)}
+
+    remaining.truncated_runs, remaining.unreadable_runs = selected(truncated), selected(unreadable)
+    remaining.unreadable_results = selected(Counter(unreadable_results.values()))
+    remaining.external_results = len(erasure.external)
+    remaining.external_task_ids = _first_ids(erasure.external)
     if filters == ["task_id"]:
         erasure.report_running({wanted.task_id})
     erasure.flush()
@@ -123,6 +135,12 @@ def erase_runs(
     remaining.embedded = len(erasure.embedded)
     remaining.embedded_task_ids = _first_ids(erasure.embedded.values())
     return erasure.erased
+
+
+def _with_results(client: Client, runs: Sequence[tuple[str, str]]) -> dict[str, str]:
+    """Of (task name, task ID) pairs, return the names of those that have a result, by ID."""
+    values = client.results.get_many([RESULT_KEY + id for _, id in runs])
+    return {id: name for (name, id), value in zip(runs, values, strict=True) if value is not None}
 
 
 def _first_ids(ids: Iterable[str]) -> list[str]:
@@ -179,6 +197,7 @@ class _Erasure:
         #: The task ID of each record that is kept because the address is part of a longer name.
         self.embedded: dict[object, str] = {}
         self.unreadable: set[Found] = set()  #: messages that could not be searched, and are kept
+        self.external: set[str] = set()  #: IDs of matching tasks with a result in another backend
         self._erases_embedded = embedded
         self._runs: list[tuple[int, int]] = []
         self._errors: dict[tuple[int, str, int], None] = {}
@@ -243,6 +262,13 @@ class _Erasure:
             if not is_complete:
                 remaining.incomplete_queues.append(queue.name)
 
+    def add_kept_tasks(self, tasks: Iterable[KeptTask]) -> None:
+        """Delete kept messages, which can outlive their runs, and the failures that they stored."""
+        for some in chunked(tasks, ERASED_MAX):
+            stored = stored_states(self._client, {each.full_id for each in some})
+            self._delete_results({id for id, state in stored.items() if state == "FAILURE"})
+            self._delete_dead_letters({each.place for each in some})
+
     def _delete_dead_letters(self, letters: set[Found]) -> None:
         for letter in letters:
             self.live_messages.pop(letter, None)
@@ -268,6 +294,8 @@ class _Erasure:
             for each in some:
                 erased.runs += 1
                 erased.names[each.task] = erased.names.get(each.task, 0) + 1
+                if each.result is ResultPlace.ELSEWHERE:
+                    self.external.add(each.long_id or each.task_id)
                 if each.state in FAILED:
                     self._add_error(each)
                 if len(self._runs) == ERASED_MAX:

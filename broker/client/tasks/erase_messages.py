@@ -9,16 +9,21 @@ import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from broker.client.queues.messages import Found
-from broker.client.queues.selection import Selection, messages_by_id, pages
+from broker.client.queues.selection import Selection, messages_by_id, messages_in, pages
 from broker.client.queues.statuses import own_queues  # noqa: F401 (former path)
 from broker.client.session.checks import chunked
-from broker.client.tasks.retry import ProgressReporter
-from broker.errors import NotFound, ResourceLocked
+from broker.client.tasks.failed_runs import ProgressReporter
+from broker.client.tasks.kept import KeptTask, is_kept, kept_tasks, read_contents
+from broker.errors import NotFound, PreconditionFailed, ResourceLocked
 from broker.task_model.dead_letters import is_dead_letter, may_be_delayed, queue_use
+from broker.wire.encoded_bodies import Searchable, searchable_body
 from broker.wire.phrases import Phrase
-from broker.wire.queues import UNROUTABLE_TASKS, MessageView
+from broker.wire.queues import KEPT_QUEUES, UNROUTABLE_TASKS, MessageView
 from broker.wire.status import QueueStatus
+from broker.wire.tasks import TaskFilter
 
 if TYPE_CHECKING:
     from broker.client.client import Client
@@ -29,9 +34,6 @@ BODY_CHARS_MAX: Final = 65_536
 PAGE_MESSAGES: Final = 100
 
 _STATES: Final = ("parked", "checked_out", "departing", "ready", "scheduled")
-_READABLE_TYPES: Final = tuple(
-    f"application/{name}" for name in ("x-python-serialize", "x-msgpack", "x-yaml")
-)
 _ESCAPED_BYTE: Final = re.compile(rb"\\x([89a-f][0-9a-f])")
 
 
@@ -42,7 +44,7 @@ class PageMatches(NamedTuple):
     live_messages: dict[Found, str]
     embedded: dict[Found, str]  #: messages that match only the wider phrase
     is_complete: bool  #: false if a body was too long, or messages were skipped
-    unreadable: frozenset[Found] = frozenset()  #: other messages, whose bodies are encoded
+    unreadable: frozenset[Found] = frozenset()  #: other messages, whose bodies cannot be decoded
 
 
 def search_queue(
@@ -58,18 +60,20 @@ def search_queue(
             progress(f"searching queue {queue.name!r}")
             dead = {each.id for each in messages if _is_erasable(each, queue)}
             live += len(messages) - len(dead)
-            near = [each for each in messages if _contains(each, wider)]
-            found = {each.id: each.state for each in near if _contains(each, phrase)}
+            near, found, unreadable = [], {}, set[Found]()
+            is_complete = lists_all_calls
+            for each, body, is_cut in _with_bodies(client, messages):
+                if _contains(each, body, wider):
+                    near.append(each)
+                    if _contains(each, body, phrase):
+                        found[each.id] = each.state
+                        continue
+                if is_cut:
+                    is_complete = False
+                elif not body.is_whole:
+                    unreadable.add(Found(queue.name, each.id, each.state))
             letters = {Found(queue.name, id, found[id]) for id in dead & found.keys()}
-            is_complete = lists_all_calls and all(
-                each.id in found or each.body_bytes <= BODY_CHARS_MAX for each in messages
-            )
-            unreadable = frozenset(
-                Found(queue.name, each.id, each.state)
-                for each in messages
-                if each.id not in found and not _is_readable(each)
-            )
-            page = PageMatches(letters, {}, {}, is_complete, unreadable)
+            page = PageMatches(letters, {}, {}, is_complete, frozenset(unreadable))
             for each in near:
                 if (place := Found(queue.name, each.id, each.state)) not in letters:
                     kept = page.live_messages if each.id in found else page.embedded
@@ -79,6 +83,43 @@ def search_queue(
         return  # deleted in the meantime
     except ResourceLocked:
         yield PageMatches(set(), {}, {}, is_complete=False)
+
+
+def matching_kept_tasks(
+    client: Client, wanted: TaskFilter, *, embedded: bool
+) -> Iterator[KeptTask]:
+    """Yield the kept tasks that match a filter, whether or not the history has their runs."""
+    others, text = replace(wanted, text=""), wanted.text.strip()
+    for queue in KEPT_QUEUES:
+        chosen = Selection(queue)
+        for page in chunked(
+            messages_in(client, chosen, preview=BODY_CHARS_MAX if text else 0), PAGE_MESSAGES
+        ):
+            tasks = {each.place.id: each for each in kept_tasks(page) if each.matches(others)}
+            if not text:
+                yield from tasks.values()
+                continue
+            phrase = Phrase(text, embedded=embedded)
+            for each, body, _ in _with_bodies(client, [e for e in page if e.id in tasks]):
+                if _contains(each, body, phrase):
+                    yield tasks[each.id]
+
+
+def _with_bodies(
+    client: Client, messages: list[MessageView]
+) -> Iterator[tuple[MessageView, Searchable, bool]]:
+    """Yield each message, its body and whether that is cut. A kept task's is read whole."""
+    for each in messages:
+        place = Found(each.queue, each.id, each.state)
+        if not (_is_cut(each) and is_kept(place)):
+            yield each, _body_of(each), _is_cut(each)
+            continue
+        try:
+            for _, content in read_contents(client, [place]):
+                body = searchable_body(content.properties, content.headers, content.body)
+                yield each, body, False
+        except PreconditionFailed:  # from a node of an earlier release
+            yield each, _body_of(each), True
 
 
 def _pages(client: Client, queue: str) -> Iterator[tuple[list[MessageView], bool]]:
@@ -104,18 +145,24 @@ def _is_erasable(message: MessageView, queue: QueueStatus) -> bool:
     return is_dead and message.state in ("ready", "parked") and not may_be_delayed(message)
 
 
-def _is_readable(message: MessageView) -> bool:
-    """Return False if the body is compressed, or is a task's and not in one of Kombu's formats."""
-    if message.headers.get("compression"):
-        return False
-    kind = message.properties.get("content_type")
-    if kind == "application/json" and message.task:
-        return message.body.lstrip().startswith(("[", "{"))
-    return not (message.task and kind) or kind in _READABLE_TYPES
+def _bytes_of(message: MessageView) -> bytes:
+    return _ESCAPED_BYTE.sub(lambda byte: bytes([int(byte[1], 16)]), message.body.encode())
 
 
-def _contains(message: MessageView, phrase: Phrase) -> bool:
-    if phrase.is_in(f"{message.headers} {message.properties} {message.body}"):
+def _is_cut(message: MessageView) -> bool:
+    """Return whether the preview lacks the end of the body. A byte may take four characters."""
+    return len(message.body) >= BODY_CHARS_MAX and len(_bytes_of(message)) < message.body_bytes
+
+
+def _body_of(message: MessageView) -> Searchable:
+    # A long header may have used up the budget of the view, so its `task` field is used.
+    headers = {**message.headers, "task": message.task}
+    return searchable_body(message.properties, headers, _bytes_of(message))
+
+
+def _contains(message: MessageView, body: Searchable, phrase: Phrase) -> bool:
+    # Compressed bytes may equal a short phrase by chance.
+    text = "" if message.headers.get("compression") else message.body
+    if phrase.is_in(f"{message.headers} {message.properties} {text}"):
         return True
-    body = _ESCAPED_BYTE.sub(lambda byte: bytes([int(byte[1], 16)]), message.body.encode())
-    return phrase.is_in_serialized(body)
+    return phrase.is_in_serialized(body.data)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from broker.client.tasks.kept import note_id
 from broker.client.tasks.retry import read_retry_note
 from broker.client.tasks.retry_message import retry_id
 from broker.client.tasks.runs import TaskRun
@@ -71,6 +72,8 @@ def read_task_history(
             progress(page.left)
         end = TaskHistory(runs).end
         if end is not None and has_failed(end) and (note := read_retry_note(client, retry_id(end))):
+            return TaskHistory(runs, note.task_id, gap)
+        if end is None and (note := read_retry_note(client, note_id(task_id))):
             return TaskHistory(runs, note.task_id, gap)
     return TaskHistory(runs, gap=gap)
 

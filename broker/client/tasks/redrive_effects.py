@@ -5,14 +5,20 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-from broker.client.queues.selection import Action, ActionResult, messages_by_id
+from broker.client.queues.selection import Action, ActionResult, Target, action_of, messages_by_id
+from broker.client.tasks import retry
+from broker.client.tasks.failed_runs import read_kept_details, runs_of_kept
+from broker.client.tasks.kept import kept_tasks, newest_by_id
+from broker.client.tasks.retry import Selection, Verdict
 from broker.client.tasks.retry_effects import EffectReader
 from broker.client.tasks.status_context import StatusContext
 from broker.client.tasks.unfinalized import UnfinalizedLetters
+from broker.errors import InvalidArgument
 from broker.task_model.dead_letters import is_dead_letter
 from broker.task_model.links import Links, read_links
-from broker.wire.queues import PREVIEW_MAX, UNROUTABLE_TASKS, MessageView
+from broker.wire.queues import LOST_OUTCOME, LOST_TASKS, PREVIEW_MAX, UNROUTABLE_TASKS, MessageView
 from broker.wire.retry_effects import RetryEffects
+from broker.wire.tasks import TaskFilter
 
 if TYPE_CHECKING:
     from broker.client.client import Client
@@ -22,6 +28,34 @@ CHAINED_PART: Final = (
     "a chord's body will not run, because its failed part is a chain, which a dead letter cannot "
     "repair: use `raftmq task retry TASK_ID` instead, with --force if the task was already redriven"
 )
+
+NOT_A_TASK: Final = "the message is not a task (use `raftmq queue move`)"
+_SKIPPED: Final = {
+    Verdict.ALREADY: "the task has been retried, queued or run again",
+    Verdict.SUCCEEDED: "the task has since succeeded",
+    Verdict.WITHOUT_QUEUE: "the task's queue no longer exists (use --to to choose a destination)",
+    Verdict.UNVERIFIED: "an interrupted retry may have run (use `raftmq task retry ID --force`)",
+    Verdict.SKIPPED_ERRBACKS: AFTER_ERRBACK,
+}
+
+
+def observe_change(
+    client: Client,
+    queue: str,
+    verb: str,
+    target: Target | None,
+    *,
+    dry_run: bool,
+    skip_errbacks: bool,
+) -> ObservedAction:
+    """Return the action for a verb of the CLI or HTTP API; see `action_of`."""
+    change = action_of(client, queue, verb, target, dry_run=dry_run)
+    if (queue, verb) != (LOST_TASKS, "redrive"):
+        return ObservedAction(client, verb, change, skip_errbacks=skip_errbacks)
+    exchange, to = target or ("", "")
+    if exchange or to is None:
+        raise InvalidArgument(f"exchange: a redrive of {LOST_TASKS} can only send to a queue")
+    return _LostRedrive(client, change, to, dry_run=dry_run, skip_errbacks=skip_errbacks)
 
 
 class ObservedAction:
@@ -39,8 +73,15 @@ class ObservedAction:
         self._sent: Counter[Links] = Counter()
         self._skipped: Counter[Links] = Counter()
         self._warnings: dict[str, None] = {}
+        self._has_lost = False
+        self.through = 0  #: the highest message ID so far; see `Selection.through`
 
     def __call__(self, messages: list[MessageView]) -> ActionResult:
+        self.through = max(self.through, *(each.id for each in messages))
+        self._has_lost |= messages[0].queue == LOST_TASKS
+        return self._apply(messages)
+
+    def _apply(self, messages: list[MessageView]) -> ActionResult:
         # An unroutable task has not failed, so its errbacks have not run.
         if not self._sends or messages[0].queue == UNROUTABLE_TASKS:
             return self._action(messages)
@@ -75,6 +116,10 @@ class ObservedAction:
         self._warnings[CHAINED_PART] = None
         return links.without_chord_steps()
 
+    def cautions(self) -> list[str]:
+        """Return what an operator must know about the messages so far, besides their effects."""
+        return [LOST_OUTCOME] if self._has_lost else []
+
     def effects(self) -> RetryEffects | None:
         """Return the effects of the messages so far that were not skipped, or None."""
         found = self._reader.effects(self._sent.elements(), self._warnings)
@@ -83,3 +128,39 @@ class ObservedAction:
     def skipped_effects(self) -> RetryEffects | None:
         """Return the effects that the skipped messages would have, or None if there are none."""
         return self._reader.effects(self._skipped.elements()) if self._skipped else None
+
+
+class _LostRedrive(ObservedAction):
+    """Retries lost tasks. Under its own ID, a task would keep its failure and its failed chord."""
+
+    def __init__(
+        self, client: Client, change: Action, to: str, *, dry_run: bool, skip_errbacks: bool
+    ) -> None:
+        super().__init__(client, "redrive", change, skip_errbacks=skip_errbacks)
+        self._to, self._is_dry_run = to, dry_run
+
+    def _apply(self, messages: list[MessageView]) -> ActionResult:
+        client, tasks = self._client, list(kept_tasks(messages))
+        runs = runs_of_kept(client, list(newest_by_id(tasks).values()))
+        runs = read_kept_details(client, runs)
+        chosen = retry.assign_verdicts(client, Selection(TaskFilter()), runs, queue=self._to)
+        self._reader.read_chords(run.links for run in runs)
+        if self._skip_errbacks:
+            chosen.skip_errbacks(self._reader)
+        if not self._is_dry_run:
+            retry.send_retries(client, chosen, queue=self._to)
+        self._sent.update(run.links for run in chosen.runs(Verdict.SENT))
+        self._skipped.update(run.links for run in chosen.runs(Verdict.SKIPPED_ERRBACKS))
+        verdicts = {run.task_id: verdict for run, verdict in chosen.verdicts.items()}
+        verdicts |= {run.task_id: Verdict.SENT for run in chosen.leftovers}
+        outcome = ActionResult(len(messages))
+        places = {run.kept for run in runs}
+        for task in tasks:
+            verdict = verdicts[task.end.task_id] if task.place in places else Verdict.ALREADY
+            if why := _SKIPPED.get(verdict):
+                outcome.skip(why)
+            elif not self._is_dry_run:
+                outcome.done += 1
+        if others := len(messages) - len(tasks):
+            outcome.skipped[NOT_A_TASK] = others
+        return outcome

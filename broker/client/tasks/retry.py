@@ -12,6 +12,9 @@ The new task id is derived from the failed run and doubles as the message's dedu
 Concurrent callers therefore produce a single message, as does a caller that crashes before
 recording the note and then tries again. Claims and notes are kept in the result store. The caller
 that writes the note first counts the run as sent.
+
+If the history lacks a run or its message, the task's message in `celery.lost` or `celery.failed`
+stands in for it (`kept.py`).
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
@@ -32,7 +35,19 @@ from msgspec.structs import asdict, replace
 from broker.client.queues.messages import Found
 from broker.client.queues.selection import messages_by_id
 from broker.client.session.checks import KEY_BYTES_MAX, chunked, decode_or_none
-from broker.client.tasks.gaps import complete_since
+from broker.client.tasks import kept as kept_messages
+from broker.client.tasks.failed_runs import (
+    FailedRun,
+    ProgressReporter,
+    add_kept_tasks,
+    ignore_progress,
+    later_run,
+    latest_final_runs,
+    must_adopt,
+    read_kept_details,
+)
+from broker.client.tasks.gaps import SLACK_MS, complete_since, find_gap
+from broker.client.tasks.kept import is_kept, note_id, own_retry_id
 from broker.client.tasks.retry_effects import EffectReader
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message, retry_id
 from broker.client.tasks.runs import TaskRun
@@ -40,16 +55,13 @@ from broker.client.tasks.status_context import StatusContext
 from broker.errors import InvalidArgument, NotFound, Refused, ResourceLocked
 from broker.protocol import Content, task_key
 from broker.task_model.dead_letters import is_dead_letter
-from broker.task_model.links import REPAIRS_PART, UNKNOWN_LINKS, Links, read_links
 from broker.task_model.task_json import UNREADABLE, decode_task_json
-from broker.wire.secret_arguments import NOT_KEPT
+from broker.wire.queues import LOST_TASKS
 from broker.wire.task_ends import (
     FAILED,
-    FINAL_STATES,
     RESULT_KEY,
     RETRIABLE,
     STATE_NAMES,
-    is_failed_body,
 )
 from broker.wire.tasks import DAY_MS, AnnounceAgain, HistoryGap, TaskFilter
 from broker.wire.unique import CALLED_AT, UNIQUE
@@ -60,28 +72,15 @@ if TYPE_CHECKING:
 RUNS_MAX: Final = 200_000
 """Maximum number of failed runs that one bulk retry can cover."""
 BATCH: Final = 200
-SEARCH_US: Final = 4000
-PASS_US: Final = 0.007
-READ_US: Final = 15
-"""Approximate times, in microseconds, to start a history search, skip a run and read a run."""
-READ_REPEAT_US: Final = 300
-"""The same to read a run for `TaskFilter.repeats`, which is often the only one in its block."""
-UNCHECKED_RUNS: Final = 4096
-"""Typical number of runs that are too recent for `TaskFilter.repeats` to skip them."""
+BATCH_BYTES: Final = 8 << 20
 CLAIM_KEY: Final = "raftmq-again-queue-"
 SENT_KEY: Final = "raftmq-again-sent-"
 """Prefixes of the result store keys for a retry's target queue and for its `Note`.
 
 Each prefix is followed by the id of the new task.
 """
-
-_FAILED_NAMES: Final = tuple(STATE_NAMES[state] for state in FAILED)
-
-ProgressReporter = Callable[[str], object]
-
-
-class OverBudget(Exception):
-    """A search for later runs would take longer than its caller allows."""
+KEPT_KEY: Final = "raftmq-kept-"
+"""Prefix of the key that marks a lost task as having been kept, followed by its `note_id`."""
 
 
 class Verdict(Enum):
@@ -96,50 +95,6 @@ class Verdict(Enum):
     SKIPPED_ERRBACKS = "skipped_errbacks"  #: its errbacks have run, or are unknown
 
 
-class FailedRun(NamedTuple):
-    """The fields of a failed run that are needed to decide on a retry."""
-
-    task_id: str
-    task: str
-    queue: str
-    ended_ms: int
-    new_id: str
-    is_lost: bool
-    has_message: bool
-    long_id: str = ""  #: the full task id, if the history truncated it to `task_id`
-    keeps_arguments: bool = True  #: false if `keep_arguments=False` applied to the run
-    is_retained: bool = False  #: the history keeps its later runs for longer than other runs
-    links: Links = UNKNOWN_LINKS
-    is_chord_body: bool = False  #: it was never sent, and runs once its chord is repaired
-
-    @classmethod
-    def from_run(
-        cls, run: TaskRun, *, has_message: bool, content: Content | None = None
-    ) -> FailedRun:
-        """Build a `FailedRun` from a history entry and, if available, its message `content`."""
-        id = None if content is None else content.headers["id"]
-        long_id = id if isinstance(id, str) and id != run.task_id else ""
-        new_id, is_lost = retry_id(run), run.state == "lost"
-        known = run.task_id, run.task, run.queue, run.ended_ms
-        kept = run.arguments != NOT_KEPT, run.state in _FAILED_NAMES
-        links = UNKNOWN_LINKS if content is None else _links_of_retry(content)
-        is_body = is_failed_body(run.sent_ms, run.error)
-        return cls(*known, new_id, is_lost, has_message, long_id, *kept, links, is_body)
-
-    @property
-    def full_id(self) -> str:
-        """The untruncated task id, as used by queues and the result store."""
-        return self.long_id or self.task_id
-
-
-def _links_of_retry(content: Content) -> Links:
-    headers = content.headers
-    links = read_links(headers, content.body, content.properties)
-    # To repair the chord of a chain, a retry must mark the last step in the body.
-    can_repair = not links.is_opaque or headers.get("group") or REPAIRS_PART in headers
-    return links if can_repair else links.without_chord_steps()
-
-
 @dataclass(slots=True)
 class Selection:
     """The failed runs selected for a bulk retry, each with the decision on whether to retry it."""
@@ -148,6 +103,16 @@ class Selection:
     verdicts: dict[FailedRun, Verdict] = field(default_factory=dict)  #: newest first
     letters: dict[str, list[Found]] = field(default_factory=dict)  #: dead letters, by task id
     gap: HistoryGap | None = None  #: set if matching runs may have been deleted
+    #: runs whose retry was sent, but was interrupted before it removed their kept messages
+    leftovers: list[FailedRun] = field(default_factory=list)
+    still_kept: set[str] = field(default_factory=set)  #: IDs of the tasks in `celery.lost`
+    reused: set[str] = field(default_factory=set)  #: those of them that several lost calls have
+    dismissed: list[FailedRun] = field(default_factory=list)  #: matching, but not in `verdicts`
+
+    def left_in_lost(self) -> int:
+        """Return how many of the selected tasks stay in `celery.lost` after their retries."""
+        handled = {run.task_id for run in (*self.runs(Verdict.SENT), *self.leftovers)}
+        return len({run.task_id for run in self.verdicts} & self.still_kept - handled | self.reused)
 
     def runs(self, verdict: Verdict) -> list[FailedRun]:
         return [run for run, its in self.verdicts.items() if its is verdict]
@@ -179,10 +144,6 @@ class Note(msgspec.Struct, frozen=True):
     queue: str
 
 
-def _ignore_progress(text: str) -> None:
-    pass
-
-
 def run_again(
     client: Client, wanted: TaskFilter, *, dry_run: bool = False, skip_errbacks: bool = True
 ) -> dict[str, int]:
@@ -200,7 +161,7 @@ def run_again(
     Returns:
         The number of runs for each outcome: `sent`, `already`, `succeeded`, `without_message`,
         `without_queue`, `unverified` and `skipped_errbacks`. Runs that have been deleted from the
-        history are not counted; see `Tasks.gap`.
+        history are not counted; see `Tasks.gap`. Nor are lost tasks that have been dismissed.
     """
     chosen = select_retries(client, wanted)
     if skip_errbacks:
@@ -216,12 +177,14 @@ def run_again(
 def select_retries(
     client: Client,
     wanted: TaskFilter,
-    say: ProgressReporter = _ignore_progress,
+    say: ProgressReporter = ignore_progress,
     accepts: Callable[[TaskRun], bool] = lambda run: True,
+    runs_since_ms: int = 0,
 ) -> Selection:
     """Find the failed runs that match a filter and decide which to retry, without sending any.
 
-    `say` is called with a progress message after each step. `accepts` narrows the filter.
+    `say` is called with a progress message after each step. `accepts` narrows the filter, and
+    `runs_since_ms` only the search of the history.
     """
     wanted = replace(wanted, states=wanted.states or FAILED)
     if not set(wanted.states) <= set(RETRIABLE):
@@ -229,27 +192,59 @@ def select_retries(
             "only tasks whose state is failure, rejected, lost or expected can be retried"
         )
     began_ms = int(time.time() * 1000)
-    kept = client.tasks.kept(wanted, progress=lambda left: say(f"searching: {left:,} runs left"))
+    searched = replace(wanted, since_ms=max(wanted.since_ms, runs_since_ms))
+    kept = client.tasks.kept(searched, progress=lambda left: say(f"searching: {left:,} runs left"))
     kept = (each for each in kept if accepts(each[0]))
     contents = ((run, decode_kept_message(message)) for run, message in islice(kept, RUNS_MAX + 1))
     runs = [
         FailedRun.from_run(run, has_message=content is not None, content=content)
         for run, content in contents
     ]
+    if len(runs) <= RUNS_MAX:
+        say("searching the kept tasks")
+        runs = add_kept_tasks(client, runs, wanted, accepts)
     if len(runs) > RUNS_MAX:
         raise InvalidArgument(
             f"more than {RUNS_MAX:,} failed runs match: narrow the range with since and until"
         )
     until_ms = max((run.ended_ms + 1 for run in runs), default=wanted.until_ms or began_ms)
-    chosen = Selection(replace(wanted, until_ms=until_ms), gap=client.tasks.gap(wanted))
-    return assign_verdicts(client, chosen, runs, say)
+    since_ms = min((searched.since_ms, *(run.ended_ms for run in runs)))
+    wanted = replace(wanted, since_ms=since_ms, until_ms=until_ms)
+    chosen = Selection(wanted, gap=client.tasks.gap(searched))
+    assign_verdicts(client, chosen, read_kept_details(client, runs), say)
+    if not wanted.task_id:
+        _leave_out_dismissed(client, chosen)
+    return chosen
+
+
+def _leave_out_dismissed(client: Client, chosen: Selection) -> None:
+    """Deselect the lost runs whose kept message is gone without a retry, by whatever command."""
+    unkept = [
+        run
+        for run, verdict in chosen.verdicts.items()
+        if run.is_lost
+        and run.task_id not in chosen.still_kept
+        and run.task_id not in chosen.letters
+        and verdict not in (Verdict.ALREADY, Verdict.SUCCEEDED)
+    ]
+    for some in chunked(unkept, BATCH):
+        marks = client.results.get_many(KEPT_KEY + note_id(run.full_id) for run in some)
+        chosen.dismissed += (run for run, mark in zip(some, marks, strict=True) if mark is not None)
+    for run in chosen.dismissed:
+        del chosen.verdicts[run]
+
+
+def record_kept(client: Client, task_id: str, timeout: float) -> None:
+    """Distinguish a kept task from those that a 0.5.0 worker has lost without keeping them."""
+    ttl = _note_ttl(client, timeout)
+    client.results.put(KEPT_KEY + note_id(task_id), b"1", ttl=ttl, timeout=timeout)
 
 
 def assign_verdicts(
     client: Client,
     chosen: Selection,
     runs: Sequence[FailedRun],
-    say: ProgressReporter = _ignore_progress,
+    say: ProgressReporter = ignore_progress,
     queue: str = "",
 ) -> Selection:
     """Decide whether each failed run should be retried, record this in `chosen` and return it.
@@ -257,6 +252,7 @@ def assign_verdicts(
     `queue` is the target for all runs, or "" to use each run's original queue.
     """
     verdicts = chosen.verdicts = dict.fromkeys(runs, Verdict.SENT)
+    started_ms: dict[FailedRun, int] = {}  #: when an unfinished retry claimed a kept message
     # Check the queues before the history, so that a task that finishes in between is not missed.
     for at, some in enumerate(chunked(verdicts, BATCH)):
         say(f"checking {at * BATCH:,} of {len(verdicts):,} failed runs")
@@ -265,32 +261,65 @@ def assign_verdicts(
         successful |= succeeded_ids(client, [e.new_id for e in some if e.full_id in successful])
         places = client.find_tasks(id for run in some for id in (run.full_id, run.new_id) if id)
         letters = find_dead_letters(client, some, places)
+        kept = {run: _claim_ids(run, places.get(run.full_id, ())) for run in some}
+        claims = kept_messages.read_claims(client, (id for ids in kept.values() for id in ids))
         for run, note in zip(some, notes, strict=True):
             own = places.get(run.full_id, [])
+            if lost := sum(place.queue == LOST_TASKS for place in own):
+                chosen.still_kept.add(run.task_id)
+                if lost > 1:
+                    chosen.reused.add(run.task_id)
+            for claim in filter(None, map(claims.get, kept[run])):
+                if claim.task_id == run.new_id:
+                    started_ms[run] = claim.at_ms
             is_retried = note is not None or places[run.new_id] or run.new_id in successful
             if run.full_id in successful and not is_retried:  # a retry stores its result there too
                 verdicts[run] = Verdict.SUCCEEDED
-            elif is_retried or not letters.issuperset(own):
+            elif is_retried or not letters.issuperset(own) or run.kept not in (None, *own):
                 verdicts[run] = Verdict.ALREADY
+                if is_retried and run in started_ms:
+                    chosen.leftovers.append(run)
             elif own:
                 chosen.letters[run.task_id] = own
     left = chosen.runs(Verdict.SENT)
     last, succeeded = latest_final_runs(client, left, say)
     # Read this after the search, so that it covers the deletions that the search has missed.
-    runs_ms, failures_ms = complete_since(client.tasks.size()) if left else (0, 0)
+    if not left:
+        return chosen
+    size = client.tasks.size()
+    runs_ms, failures_ms = complete_since(size)
+    undeduplicated_ms = time.time() * 1000 - DAY_MS + SLACK_MS
     missing = {name for name in {queue or run.queue for run in left} if not has_queue(client, name)}
     for run in left:
         if succeeded.get(run.task_id, -1) >= run.ended_ms:
             verdicts[run] = Verdict.SUCCEEDED
         elif later_run(run, last) or run.new_id in last:
             verdicts[run] = Verdict.ALREADY
+            if run.new_id in last and run in started_ms:
+                chosen.leftovers.append(run)
         elif not run.has_message:
             verdicts[run] = Verdict.WITHOUT_MESSAGE
         elif (queue or run.queue) in missing:
             verdicts[run] = Verdict.WITHOUT_QUEUE
+        elif started_ms.get(run, math.inf) < undeduplicated_ms:
+            if find_gap(size, TaskFilter(since_ms=started_ms[run])):
+                verdicts[run] = Verdict.UNVERIFIED
+        elif run.task_id in chosen.still_kept or not run.is_recorded:
+            continue  # a success or a retry would have removed the kept message
         elif run.ended_ms < (failures_ms if run.is_retained else runs_ms):
             verdicts[run] = Verdict.UNVERIFIED
     return chosen
+
+
+def _own_letters(run: FailedRun, letters: Collection[Found]) -> list[Found]:
+    """Return the letters that a retry replaces. Other lost calls with the same ID stay kept."""
+    lost = [place for place in letters if place.queue == LOST_TASKS]
+    own = run.kept if run.kept in lost else max(lost, key=lambda place: place.id, default=None)
+    return [place for place in letters if place.queue != LOST_TASKS or place == own]
+
+
+def _claim_ids(run: FailedRun, places: Iterable[Found]) -> list[str]:
+    return [own_retry_id(place, run.full_id) for place in places if is_kept(place)]
 
 
 class _StoredState(msgspec.Struct):
@@ -327,7 +356,7 @@ def find_dead_letters(
     elsewhere: dict[str, dict[int, Found]] = {}
     for run in runs:
         for place in places.get(run.full_id, ()):
-            if place.state == "parked":
+            if place.state == "parked" or is_kept(place):
                 letters.add(place)
             elif place.state == "ready" and place.queue != run.queue:
                 elsewhere.setdefault(place.queue, {})[place.id] = place
@@ -349,104 +378,16 @@ def has_queue(client: Client, queue: str) -> bool:
     return True
 
 
-def latest_final_runs(
-    client: Client,
-    runs: Sequence[FailedRun],
-    say: ProgressReporter = _ignore_progress,
-    budget_us: float = math.inf,
-) -> tuple[dict[str, TaskRun], dict[str, int]]:
-    """Look up when the given failed tasks and their retries last finished and last succeeded.
-
-    Return the last final run and the time of the last success, each by task id.
-
-    Raises:
-        OverBudget: Every way to search is estimated to take longer than `budget_us`.
-    """
-    last: dict[str, TaskRun] = {}
-    succeeded: dict[str, int] = {}
-    ids = {id for run in runs for id in (run.task_id, run.new_id)}
-    for found in _later_runs(client, runs, say, budget_us):
-        if found.task_id in ids:
-            last.setdefault(found.task_id, found)
-            if found.state == "success":
-                succeeded.setdefault(found.task_id, found.ended_ms)
-    return last, succeeded
-
-
-def later_run(run: FailedRun, last: Mapping[str, TaskRun]) -> TaskRun | None:
-    """Return the task's entry in the first result of `latest_final_runs`, if it follows `run`."""
-    found = last.get(run.task_id)
-    return found if found is not None and found.ended_ms > run.ended_ms else None
-
-
-def _later_runs(
-    client: Client, runs: Sequence[FailedRun], say: ProgressReporter, budget_us: float
-) -> Iterator[TaskRun]:
-    """Yield runs that include the later final runs of these tasks, each task's newest first.
-
-    One search for `repeats` skips the successes of all other tasks. It is abandoned if separate
-    searches are cheaper, because there are many other failures or the nodes ignore the hint.
-    """
-    if len(runs) > 1 and all(run.is_retained for run in runs):
-        say("searching for later runs")
-        since_ms = min(run.ended_ms for run in runs)
-        wanted = TaskFilter(since_ms=since_ms, states=FINAL_STATES, repeats=True)
-        later = client.tasks.history(wanted, limit=1, within=0, check_gap=False).left
-        separate_us = min(len(runs) * (SEARCH_US + later * PASS_US), later * READ_US)
-        most = UNCHECKED_RUNS + 2 * len(runs) + int(separate_us / READ_REPEAT_US)
-        found = client.tasks.runs(wanted)
-        yield from islice(found, int(min(most, budget_us / READ_US)))
-        if next(found, None) is None:
-            return
-    for wanted in _history_filters(client, runs, say, budget_us):
-        yield from client.tasks.runs(wanted)
-
-
-def _history_filters(
-    client: Client, runs: Sequence[FailedRun], say: ProgressReporter, budget_us: float
-) -> Iterator[TaskFilter]:
-    """Yield history filters that find later runs of these tasks that reached a final state.
-
-    For each task name, choose the cheaper strategy: one search per id, which skips nearly all
-    history blocks, or a single search that reads every run with that name.
-    """
-    by_name: dict[str, list[FailedRun]] = {}
-    for run in runs:
-        by_name.setdefault(run.task, []).append(run)
-    done = 0
-    for name, named in by_name.items():
-        whole = TaskFilter(
-            since_ms=min(run.ended_ms for run in named),
-            states=FINAL_STATES,
-            task=name,
-            repeats=all(run.is_retained for run in named),
-        )
-        later = client.tasks.history(whole, limit=1, within=0, check_gap=False).left
-        separate_us, whole_us = len(named) * (SEARCH_US + later * PASS_US), later * READ_US
-        budget_us -= min(separate_us, whole_us)
-        if budget_us < 0:
-            raise OverBudget
-        if separate_us > whole_us:
-            say(f"searching {later:,} history entries for later runs of {name}")
-            yield whole
-            done += len(named)
-            continue
-        for run in named:
-            say(f"searching for later runs: {done:,} of {len(runs):,}")
-            # A free-text search for the id also matches the task's children, including its retry.
-            yield replace(whole, since_ms=run.ended_ms, text=run.task_id)
-            done += 1
-
-
 # --- sending ------------------------------------------------------------------------------
 
 
 def send_retries(
     client: Client,
     chosen: Selection,
-    say: ProgressReporter = _ignore_progress,
+    say: ProgressReporter = ignore_progress,
     *,
     start_over: bool = False,
+    queue: str = "",
 ) -> None:
     """Retry the runs whose verdict is `SENT`, newest first.
 
@@ -455,41 +396,107 @@ def send_retries(
     Verdicts are updated for runs that another caller has retried in the meantime. After an error,
     call `select_retries` and `send_retries` again to process the rest.
     """
-    left = {run.new_id: run for run in chosen.runs(Verdict.SENT)}
-    total, sent = len(left), 0
-    if total:
-        audit_bulk_retry(client, chosen.wanted, total)
+    remove_leftovers(client, chosen)
+    runs = chosen.runs(Verdict.SENT)
+    left, sent = set(runs), 0
+    if runs:
+        audit_bulk_retry(client, chosen.wanted, len(runs))
 
     def messages() -> Iterator[NewMessage]:
         unique: list[NewMessage] = []
-        for found, kept in client.tasks.kept(chosen.wanted):
-            if (
-                kept
-                and (old := decode_kept_message(kept))
-                and (run := left.pop(retry_id(found), None))
-            ):
-                content = build_retry_message(old, run.new_id, start_over=start_over)
-                message = NewMessage(run, content, kept.priority)
-                if content.headers.get(UNIQUE) is None:
-                    yield message
-                else:
-                    content.headers[CALLED_AT] = content.headers.get(CALLED_AT) or run.ended_ms
-                    unique.append(message)
-            if not left:
-                break
+        for run, old, priority in _old_messages(client, chosen.wanted, runs):
+            left.remove(run)
+            content = build_retry_message(old, run.new_id, start_over=start_over)
+            message = NewMessage(run, content, priority)
+            if content.headers.get(UNIQUE) is None:
+                yield message
+            else:
+                content.headers[CALLED_AT] = content.headers.get(CALLED_AT) or run.ended_ms
+                unique.append(message)
         unique.reverse()  # for calls made in the same millisecond
         yield from sorted(unique, key=lambda each: each.content.headers[CALLED_AT])
 
-    for some in chunked(messages() if left else (), BATCH):
+    for some in _batches(messages()):
         try:
-            send_retry_batch(client, chosen, some)
+            send_retry_batch(client, chosen, some, queue)
         except Refused as error:
             rest = "some tasks may have been sent; retry with the same filters to send the rest"
             raise type(error)(f"{error}; {rest}", error.code) from error
         sent += len(some)
-        say(f"sent {sent:,} of {total:,} tasks")
-    # The remaining runs have been dropped from the history since they were selected.
-    chosen.verdicts |= dict.fromkeys(left.values(), Verdict.WITHOUT_MESSAGE)
+        say(f"sent {sent:,} of {len(runs):,} tasks")
+    # The messages of the remaining runs have been removed since they were selected.
+    for run in left:
+        chosen.verdicts[run] = Verdict.ALREADY if run.kept else Verdict.WITHOUT_MESSAGE
+        if run.kept:
+            chosen.still_kept.discard(run.task_id)
+
+
+def _old_messages(
+    client: Client, wanted: TaskFilter, runs: Sequence[FailedRun]
+) -> Iterator[tuple[FailedRun, Content, int]]:
+    """Yield each run with its message and priority, unless the message has been removed."""
+    recorded = {run.new_id: run for run in runs if run.kept is None}
+    for found, copy in client.tasks.kept(wanted) if recorded else ():
+        if (
+            copy
+            and (old := decode_kept_message(copy))
+            and (run := recorded.pop(retry_id(found), None))
+        ):
+            yield run, old, copy.priority
+        if not recorded:
+            break
+    by_place = {run.kept: run for run in runs if run.kept}
+    for place, content in kept_messages.read_contents(client, by_place):
+        yield by_place[place], content, by_place[place].priority
+
+
+def _batches(messages: Iterable[NewMessage]) -> Iterator[list[NewMessage]]:
+    batch: list[NewMessage] = []
+    size = 0
+    for message in messages:
+        batch.append(message)
+        size += len(message.content.body)
+        if len(batch) == BATCH or size >= BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
+def remove_leftovers(client: Client, chosen: Selection) -> None:
+    """Finish the retries that were interrupted after they had published their task."""
+    for some in chunked(chosen.leftovers, BATCH):
+        queues = client.results.get_many(CLAIM_KEY + run.new_id for run in some)
+        names = [(each or b"").decode(errors="replace") for each in queues]
+        sent = {run: name or run.queue for run, name in zip(some, names, strict=True)}
+        _store_notes(client, sent, sent)
+        places = client.find_tasks(run.full_id for run in some)
+        own = {
+            id: (run.new_id, place)
+            for run in some
+            for place in places[run.full_id]
+            for id in _claim_ids(run, [place])
+        }
+        claims = kept_messages.read_claims(client, own)
+        claimed = [id for id, claim in claims.items() if claim.task_id == own[id][0]]
+        remove_dead_letters(client, [own[id][1] for id in claimed])  # not those of a later failure
+        kept_messages.delete_claims(client, claimed)
+
+
+def _store_notes(
+    client: Client, queues: Mapping[FailedRun, str], kept: Container[FailedRun]
+) -> list[FailedRun]:
+    """Record the runs' retries, and return those that another caller had recorded.
+
+    The retry of a `kept` task is also recorded by the task's ID, which outlives the history.
+    """
+    put, ttl = client.results.put_nowait, _note_ttl(client)
+    notes = {run: msgspec.json.encode(Note(run.new_id, queue)) for run, queue in queues.items()}
+    by_run = {run: put(SENT_KEY + run.new_id, notes[run], ttl=ttl, final=True) for run in notes}
+    by_id = [put(SENT_KEY + note_id(e.full_id), notes[e], ttl=ttl) for e in notes if e in kept]
+    for write in by_id:
+        write.wait()
+    return [run for run, write in by_run.items() if not write.wait()]
 
 
 def audit_bulk_retry(client: Client, wanted: TaskFilter, count: int) -> None:
@@ -506,8 +513,13 @@ def send_retry_batch(
     """Publish one batch of retries, to `queue` or by default to each run's original queue."""
     results = client.results
     queues = _claim_queues(client, {each.run.new_id: queue or each.run.queue for each in messages})
-    ttl = _note_ttl(client)
-    left = _runs_with_moved_dead_letters(client, chosen, [each.run for each in messages])
+    runs = [each.run for each in messages]
+    letters = {run: _own_letters(run, chosen.letters.get(run.task_id, ())) for run in runs}
+    claim_ids = {run: _claim_ids(run, letters[run]) for run in runs}
+    # Claim before the check for removed messages, because a finished retry deletes its claim.
+    left = _runs_claimed_by_others(client, claim_ids)
+    left |= _runs_with_moved_dead_letters(client, chosen, runs)
+    chosen.still_kept -= {run.task_id for run in runs}
     chosen.verdicts |= dict.fromkeys(left, Verdict.ALREADY)
     messages = [each for each in messages if each.run not in left]
     pipeline = client.pipeline()
@@ -528,15 +540,27 @@ def send_retry_batch(
         except Refused as error:
             refusal = refusal or error
             results.delete(CLAIM_KEY + run.new_id)
+            kept_messages.delete_claims(client, claim_ids[run])
         else:
-            note = msgspec.json.encode(Note(run.new_id, queues[run.new_id]))
-            notes[run] = results.put_nowait(SENT_KEY + run.new_id, note, ttl=ttl, final=True)
-    chosen.verdicts |= {run: Verdict.ALREADY for run, put in notes.items() if not put.wait()}
-    remove_dead_letters(
-        client, [place for run in notes for place in chosen.letters.get(run.task_id, ())]
-    )
+            notes[run] = queues[run.new_id]
+    noted = _store_notes(client, notes, {run for run in notes if claim_ids[run]})
+    chosen.verdicts |= dict.fromkeys(noted, Verdict.ALREADY)
+    remove_dead_letters(client, [place for run in notes for place in letters[run]])
+    kept_messages.delete_claims(client, [id for run in notes for id in claim_ids[run]])
     if refusal is not None:
         raise refusal
+
+
+def _runs_claimed_by_others(client: Client, ids: Mapping[FailedRun, list[str]]) -> set[FailedRun]:
+    """Claim the runs' kept messages. Return the runs that are being retried under another ID."""
+    wishes = {id: run.new_id for run, own in ids.items() for id in own}
+    taken = kept_messages.store_claims(client, wishes)
+    return {
+        run
+        for run, own in ids.items()
+        for id in own
+        if (claim := taken.get(id)) and claim.task_id != run.new_id and must_adopt(run, id, claim)
+    }
 
 
 def _runs_with_moved_dead_letters(
@@ -578,16 +602,20 @@ def remove_dead_letters(client: Client, letters: Collection[Found]) -> None:
             client.remove_messages(queue, [place.id for place in letters if place.queue == queue])
 
 
-def _note_ttl(client: Client) -> float:
+def _note_ttl(client: Client, timeout: float | None = None) -> float:
     """Return the TTL in seconds for a retry record, which must outlast the run in the history."""
-    return (client.tasks.size().keep_ms + DAY_MS) / 1000
+    return (client.tasks.size(timeout=timeout).keep_ms + DAY_MS) / 1000
 
 
 def record_retry(client: Client, run: FailedRun, queue: str, new_id: str) -> None:
     """Record that a failed run was retried under a caller-chosen id, and drop its dead letters."""
     note, ttl = msgspec.json.encode(Note(new_id, queue)), _note_ttl(client)
     client.results.put(SENT_KEY + run.new_id, note, ttl=ttl, final=True, unless_final=False)
-    remove_dead_letters(client, find_dead_letters(client, [run], client.find_tasks([run.full_id])))
+    letters = _own_letters(run, find_dead_letters(client, [run], client.find_tasks([run.full_id])))
+    if any(map(is_kept, letters)):
+        client.results.put(SENT_KEY + note_id(run.full_id), note, ttl=ttl)
+    remove_dead_letters(client, letters)
+    kept_messages.delete_claims(client, _claim_ids(run, letters))
 
 
 def read_retry_note(client: Client, new_id: str) -> Note | None:

@@ -9,8 +9,14 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final
 
 from broker.client.session.checks import KEY_BYTES_MAX, chunked
-from broker.task_model.chord_keys import BODY, CHORD_KEY, GROUP_KEY, PREFIXED, REPAIR
-from broker.task_model.links import UNKNOWN_LINKS, Links, read_body_links
+from broker.task_model.chord_keys import BODY, CHORD_KEY, OPEN, PREFIXED, REPAIR
+from broker.task_model.links import (
+    NO_LINKS,
+    UNKNOWN_LINKS,
+    Links,
+    read_body_links,
+    read_body_summary,
+)
 from broker.wire.retry_effects import RetryEffects
 from broker.wire.status import count_text
 
@@ -25,9 +31,6 @@ LOOKUPS_MAX: Final = 2000
 DEPTH_MAX: Final = 16
 """Maximum number of enclosing chords that are followed. Beyond it, the effects are unknown."""
 BATCH: Final = 100
-UNKNOWN_CHAIN: Final = (
-    "cannot repair its chord, because it is in a chain whose messages are compressed or not JSON"
-)
 
 
 class ChordState(Enum):
@@ -35,10 +38,9 @@ class ChordState(Enum):
 
     OPEN = "open"  #: parts are unfinished, so its errbacks have not run
     REPAIRABLE = "repairable"
-    NESTED = "its header contains groups"
-    ENDED = "its body is a group or could not be sent, or its data was erased"
+    ENDED = "its body could not be sent, or its data was erased"
     ABSENT = (
-        "it uses another result backend or has expired (an unfinished chord under "
+        "it has expired or uses another result backend, except Redis (an unfinished chord under "
         "global_keyprefix cannot be checked, and may complete)"
     )
 
@@ -57,6 +59,7 @@ class EffectReader:
         self._results, self._now_ms = client.results, time.time() * 1000
         self._states: dict[str, ChordState] = {}
         self._bodies: dict[str, Links | None] = {}  #: as stored for a repair
+        self._open_in_redis: set[str] = set()
 
     def read_chords(self, tasks: Iterable[Links]) -> None:
         """Read these tasks' chords in batches. Call it before a retry can change them."""
@@ -68,20 +71,27 @@ class EffectReader:
     def _read_bodies(self, groups: Iterable[str]) -> None:
         for some in chunked(filter(fits_in_key, groups), BATCH):
             stored = self._results.get_many(CHORD_KEY + id + REPAIR + BODY for id in some)
-            for id, body in zip(some, stored, strict=True):
-                self._bodies[id] = read_body_links(body) if body else None
+            markers = self._results.get_many(CHORD_KEY + id + REPAIR + PREFIXED for id in some)
+            for id, body, marker in zip(some, stored, markers, strict=True):
+                summary = read_body_summary(marker) if marker else None
+                self._bodies[id] = read_body_links(body) if body else summary
+            in_redis = [id for id, marker in zip(some, markers, strict=True) if marker]
+            flags = self._results.get_many(CHORD_KEY + id + REPAIR + OPEN for id in in_redis)
+            self._open_in_redis.update(
+                id for id, flag in zip(in_redis, flags, strict=True) if flag is not None
+            )
 
     def chord_state(self, group: str) -> ChordState:
         if not fits_in_key(group):
             return ChordState.ABSENT
         if group not in self._bodies:
             self._read_bodies([group])
+        if group in self._open_in_redis:
+            return ChordState.OPEN
         if not (self._bodies[group] or group in self._states or len(self._states) >= LOOKUPS_MAX):
             if (progress := self._results.chord_progress(CHORD_KEY + group)) is None:
                 is_absent = self._results.get(CHORD_KEY + group + REPAIR + PREFIXED) is None
                 self._states[group] = ChordState.ABSENT if is_absent else ChordState.REPAIRABLE
-            elif self._results.get(GROUP_KEY + group) is not None:
-                self._states[group] = ChordState.NESTED
             else:
                 self._states[group] = ChordState.ENDED if progress.ended else ChordState.OPEN
         return self._states.get(group, ChordState.REPAIRABLE)
@@ -94,8 +104,10 @@ class EffectReader:
             if not links.chord:
                 break
             state = self.chord_state(links.chord)
-            links = links.body or self._bodies.get(links.chord) or UNKNOWN_LINKS
             has_failed &= state is not ChordState.OPEN
+            # A retry's message lacks the body, but the errbacks of an open chord have not run.
+            missing = UNKNOWN_LINKS if has_failed else NO_LINKS
+            links = links.body or self._bodies.get(links.chord) or missing
             warning = warning or state.warning(next(iter(links.steps), "")) or self._expired(links)
             errbacks += links.errbacks if has_failed else ()
             steps += () if warning else links.steps

@@ -5,8 +5,8 @@
     removed   ETA, expiry, deduplication id, membership in a group or chord
 
 The new task does not join the original chord, because other result backends would count it as an
-extra part. Instead, a header names the part that it replaces, which RaftMQ's backend uses to repair
-the chord.
+extra part. Instead, a header names the part that it replaces, which the worker uses to repair the
+chord in RaftMQ's backend or in Redis.
 
 Another header names the first failed task, whose stored failure the worker replaces on success. It
 is omitted if a chord waits for the task, because a backend that reads the results of the parts
@@ -28,13 +28,13 @@ import msgspec
 from msgspec import Raw
 
 from broker.protocol import Content, content_of
-from broker.task_model.links import REPAIRS_PART, read_links
+from broker.task_model.links import REPAIRS_CHAIN, REPAIRS_PART, read_links
 from broker.task_model.original_task import ORIGINAL, Original, read_original
 from broker.task_model.progress import RESUMES
 from broker.task_model.task_json import UNREADABLE, decode_task_json, encode_task_json
 from broker.task_model.workflows import parse_signature
 from broker.wire.queues import DEATHS
-from broker.wire.task_ends import KeptMessage
+from broker.wire.task_ends import KeptMessage, sanitize_name
 from broker.wire.unique import RESENT, UNIQUE
 
 _RETRY_ID_NAMESPACE: Final = UUID("6f0e5d1c-8a43-4b7e-9c52-3d1a7be4f920")
@@ -92,9 +92,12 @@ def build_retry_message(old: Content, new_id: str, *, start_over: bool = False) 
     if UNIQUE in headers:
         headers[RESENT] = True
     links = read_links(old.headers, old.body, old.properties)
-    # A plain group has nothing to repair.
-    if old.headers.get("group") is not None and (links.chord or not links.is_known):
-        headers[REPAIRS_PART] = [old.headers["group"], old.headers["id"]]
+    # A plain group has nothing to repair, and a chord's body can carry the ID of its own header.
+    group = old.headers.get("group")
+    if group is not None and (links.chord == sanitize_name(group) or not links.is_known):
+        headers[REPAIRS_PART] = [group, old.headers["id"]]
+    elif links.is_opaque and (links.chord or not links.is_known):
+        headers[REPAIRS_CHAIN] = True
     if not links.chord:
         first = read_original(old.headers.get(ORIGINAL), old.headers["id"])
         first = first or Original(old.headers["id"], int(time.time() * 1000), new_id)

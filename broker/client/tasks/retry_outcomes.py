@@ -16,17 +16,9 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import asdict, replace
 
 from broker.client.session.checks import chunked
+from broker.client.tasks.failed_runs import FailedRun, OverBudget, later_run, latest_final_runs
 from broker.client.tasks.history_lookup import has_failed
-from broker.client.tasks.retry import (
-    BATCH,
-    RUNS_MAX,
-    FailedRun,
-    OverBudget,
-    later_run,
-    latest_final_runs,
-    read_retry_notes,
-    succeeded_ids,
-)
+from broker.client.tasks.retry import BATCH, RUNS_MAX, read_retry_notes, succeeded_ids
 from broker.client.tasks.retry_message import retry_id
 from broker.client.tasks.runs import TaskRun
 from broker.wire.failure_causes import cause_from

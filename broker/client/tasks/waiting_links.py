@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from broker.client.queues.messages import Found
+from broker.client.tasks.kept import is_kept
 from broker.client.tasks.retry_effects import fits_in_key, limited
 from broker.client.tasks.revocable import read_messages
 from broker.task_model.chord_keys import CHORD_KEY
@@ -25,7 +26,9 @@ class WaitingLinks:
     def __init__(self, client: Client, task_ids: Iterable[str]) -> None:
         self._client = client
         found = client.find_tasks(task_ids)
-        self._links = dict(self._read(each for places in found.values() for each in places))
+        # A kept task has failed already, and so have its later steps and its chord.
+        places = (each for own in found.values() for each in own if not is_kept(each))
+        self._links = dict(self._read(places))
         #: group ID -> the chord's links, and the tasks or inner chords that lead to it
         self._chords: dict[str, tuple[Links, set[str]]] = {}
         for id, links in self._links.items():

@@ -13,9 +13,13 @@ from broker.wire.task_ends import (
     END_BYTES_MAX,
     RETRIABLE,
     EndState,
+    ResultPlace,
+    TaskEnd,
     decode_end,
     decode_report,
     encode_end,
+    result_place_of,
+    with_result_place,
 )
 
 
@@ -30,18 +34,24 @@ def logged_run_record(cluster: Cluster, data: bytes) -> bytes:
         end.kept = None
     # A node of an earlier release could not find a hashed run, so its erasures would miss it.
     if (whole or may_hide(end)) and cluster.shard_zero.machine.features >= Release.V0_6:
-        shown_chars = 0 if (report := decode_report(data)) is None else report.shown_chars
+        report = decode_report(data)
+        shown_chars = 0 if report is None else report.shown_chars
+        place = ResultPlace.SEARCHABLE if report is None else report.result
         hasher = _hasher(cluster.node, cluster.boot)
-        logged = encode_end(hide_arguments(end, shown_chars, hasher, whole))
+        logged = _encode(hide_arguments(end, shown_chars, hasher, whole), place)
         if len(logged) > END_BYTES_MAX:  # `apply` would drop the record
-            logged = encode_end(hide_arguments(end, shown_chars, hasher))
+            logged = _encode(hide_arguments(end, shown_chars, hasher), place)
         return logged
     if whole is not None:
-        return encode_end(end)
+        return _encode(end, result_place_of(data))
     if not reports_expected(data, end):
         return data
     end.state = EndState.FAILURE if cluster.lacks(Release.V0_3) else EndState.EXPECTED
-    return encode_end(end)
+    return _encode(end, result_place_of(data))
+
+
+def _encode(end: TaskEnd, place: ResultPlace) -> bytes:
+    return encode_end(with_result_place(end, place))
 
 
 @lru_cache(maxsize=8)

@@ -21,7 +21,7 @@ from broker.core.metadata.policies import Policies, alternate_under, settings_un
 from broker.core.metadata.records import ExchangeRecord, PolicyRecord, QueueRecord
 from broker.core.metadata.topics import Words, matches, words_of
 from broker.wire.commands import Arguments
-from broker.wire.queues import UNROUTABLE_TASKS
+from broker.wire.queues import LOST_TASKS, UNROUTABLE_TASKS
 from broker.wire.set_aside import TaskRule
 from broker.wire.settings import Overflow, QueueSettings
 
@@ -327,6 +327,8 @@ class VirtualHost:
             settings = settings_under(record.arguments, policy, has_limits=has_limits)
             if record.name == UNROUTABLE_TASKS and not _sets_overflow(record, policy):
                 settings = msgspec.structs.replace(settings, overflow=int(Overflow.REJECT_PUBLISH))
+            elif record.name == LOST_TASKS:  # no limit or expiry may drop a lost task
+                name, settings = "", QueueSettings()
             if record.name in self.paused:
                 settings = msgspec.structs.replace(settings, paused=True)
             if not record.owner and (rules := rules_of(record.vhost)):

@@ -59,6 +59,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     had_workers: bool | None = None
     near_limits: list[LimitUsage] = []
     failed_growth: int = 0
+    lost_names: tuple[str, ...] = ()
 
 
 class NodeReport(msgspec.Struct, array_like=True):

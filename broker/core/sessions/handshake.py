@@ -406,6 +406,7 @@ class Handshakes:
             feature=NEWEST,
             arrival=local.arrival,
             enabled=cluster.shard_zero.machine.features,
+            cluster=cluster.id.hex(),
         )
         local.respond(welcome)
 

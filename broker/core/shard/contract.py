@@ -73,6 +73,10 @@ class TaskLedger:
         """Return when a task was last interrupted, or 0. Not for `apply`, as replicas differ."""
         return 0
 
+    def history_limits(self) -> tuple[int, int]:
+        """Return the task history's age limit in ms and its size limit. Valid on shard 0."""
+        return 0, 0
+
     def record_worker_connected(
         self, session: int, vhost: str, worker: str, host: str, pid: str
     ) -> None:

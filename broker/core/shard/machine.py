@@ -235,6 +235,10 @@ class ShardMachine:
         """Return when a ready message was published or, if later, its task was interrupted."""
         return self._context.ledger.interrupted_ms(message) or self.time_of(message)
 
+    def history_limits(self) -> tuple[int, int]:
+        """See `TaskLedger.history_limits`."""
+        return self._context.ledger.history_limits()
+
     def time_of(self, id: int) -> int:
         """Return a command's Unix timestamp in milliseconds, accurate to about a second."""
         return self._entry_times.time_of_index(index_of(id))

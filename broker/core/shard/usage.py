@@ -29,11 +29,11 @@ class ShardUsage(NamedTuple):
     copy_bytes: int  #: disk space of all bodies in a new replica, which stores each separately
 
 
-def estimate_usage(shard: Shard) -> Generator[int, None, ShardUsage]:
+def estimate_usage(shard: Shard, shift: int = 0) -> Generator[int, None, ShardUsage]:
     """Estimate the space that each queue or other owner uses, in small steps.
 
     The generator yields the approximate work done in each step, so that the caller can spread it
-    over time. Log entries may be applied between steps.
+    over time. Log entries may be applied between steps. Each `shift` selects another sample.
     """
     found, copy_bytes = [], 0
     for owner in shard.machine.owners():
@@ -41,7 +41,7 @@ def estimate_usage(shard: Shard) -> Generator[int, None, ShardUsage]:
         yield (cost := 1 + count // IDS_PER_COST)
         samples, sizes = min(count, SAMPLES), []
         for number in range(samples):
-            id = yield from _find(shard, owner, (2 * number + 1) * count // (2 * samples), cost)
+            id = yield from _find(shard, owner, _sample_rank(number, samples, count, shift), cost)
             if id and (size := _size_of(shard, id)):
                 sizes.append(size)
             yield READ_COST
@@ -53,6 +53,13 @@ def estimate_usage(shard: Shard) -> Generator[int, None, ShardUsage]:
             stored = sum(body_disk_bytes(each, shard.storage.page_bytes) for each in sizes)
             copy_bytes += count * stored // (len(sizes) or 1)
     return ShardUsage(found, copy_bytes)
+
+
+def _sample_rank(number: int, samples: int, count: int, shift: int) -> int:
+    """Return a position in one of `samples` equal ranges, so that none is sampled twice."""
+    start, end = number * count // samples, (number + 1) * count // samples
+    middle = (2 * number + 1) * count // (2 * samples)
+    return start + (middle - start + shift * (number + 1)) % (end - start)
 
 
 def _find(shard: Shard, owner: SpaceOwner, rank: int, cost: int) -> Generator[int, None, int]:

@@ -23,13 +23,24 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from broker.protocol import ProtocolError, decode_content
 from broker.services.history.history import ROW_BYTES, Row
+from broker.wire.encoded_bodies import searchable_body
 from broker.wire.failure_causes import failure_of, mask_random_ids, plain_cause_of
 from broker.wire.failure_folding import fold_causes
 from broker.wire.hashed_text import decode_hashed_text
 from broker.wire.hidden_arguments import may_lack_arguments
 from broker.wire.search_words import words_of
-from broker.wire.task_ends import FAILED, STOPPED, TaskEnd, is_derived_id, is_rerun
+from broker.wire.task_ends import (
+    FAILED,
+    STOPPED,
+    KeptMessage,
+    ResultPlace,
+    TaskEnd,
+    is_derived_id,
+    is_rerun,
+    result_place_of,
+)
 from broker.wire.tasks import EndedTask, FailureCause, HistorySeal, HistoryThin, add_causes
 
 BLOCK_ROWS: Final = 512
@@ -53,7 +64,8 @@ class Summary(msgspec.Struct, frozen=True, array_like=True, gc=False):
     roots: bytes | None = None  #: None in blocks from earlier releases
     stopped_roots: bytes | None = None
     salts: tuple[bytes, ...] = ()
-    #: a run has `HashedText.whole` or lacks some arguments; true in blocks from earlier releases
+    #: a run has `HashedText.whole`, lacks some arguments, or has an encoded message or result, so
+    #: an erasure must decode the rows; true in blocks from earlier releases
     has_truncated: bool = True
 
 
@@ -123,10 +135,11 @@ def decode_block(value: bytes) -> list[EndedTask]:
 
 def decode_encoded_rows(value: bytes) -> list[Row]:
     """Return a block's rows as they were packed, with any fields that a later version added."""
-    return _encoded_rows(zlib.decompress(value))
+    return unpack_rows(zlib.decompress(value))
 
 
-def _encoded_rows(data: bytes) -> list[Row]:
+def unpack_rows(data: bytes) -> list[Row]:
+    """Like `decode_encoded_rows`, for a value that is already decompressed."""
     rows = _decode_raw_rows(data)
     return [(at_ms, vhost, queue, bytes(end)) for at_ms, vhost, queue, end in rows]
 
@@ -163,7 +176,7 @@ def numbered_rows(block: HistorySeal, marks: bytes | None = None) -> list[tuple[
 def marked_encoded_rows(block: HistorySeal, marks: bytes) -> dict[int, Row]:
     """Return the rows in a bitmap as they were packed, by number."""
     numbers, data = _select(block, marks)
-    return dict(zip(numbers, _encoded_rows(data), strict=True))
+    return dict(zip(numbers, unpack_rows(data), strict=True))
 
 
 def thin_command(first: int, before: int, rows: Mapping[int, Row], revision: int) -> HistoryThin:
@@ -183,8 +196,10 @@ def thin_command(first: int, before: int, rows: Mapping[int, Row], revision: int
 def seal_command(first: int, rows: list[Row], revision: int = 0) -> HistorySeal:
     """Build the command that replaces rows with a block. `first` is the first row's number."""
     data = _joined(rows)
-    summary = _encode(_summary(decode_rows(data)))
-    return HistorySeal(first, len(rows), summary, zlib.compress(data, 1), revision)
+    summary = _summary(decode_rows(data))
+    if any(result_place_of(row[3]) is ResultPlace.UNREADABLE for row in rows):
+        summary = msgspec.structs.replace(summary, has_truncated=True)
+    return HistorySeal(first, len(rows), _encode(summary), zlib.compress(data, 1), revision)
 
 
 def _summary(rows: list[EndedTask]) -> Summary:
@@ -214,8 +229,19 @@ def _summary(rows: list[EndedTask]) -> Summary:
         stopped_roots=_pack_roots(end for end in ends if end.state in STOPPED),
         salts=tuple(sorted({text.salt for text in hashed})),
         has_truncated=any(text.whole or text.is_partial for text in hashed)
+        or any(_is_encoded(end.kept.payload) for end in ends if isinstance(end.kept, KeptMessage))
         or any(may_lack_arguments(end) for end in ends if end.kept is None),
     )
+
+
+def _is_encoded(payload: bytes) -> bool:
+    try:
+        content = decode_content(payload)
+    except ProtocolError:
+        return False
+    if content.headers.get("compression"):
+        return True
+    return not searchable_body(content.properties, content.headers, content.body).is_whole
 
 
 def root_checksums(ids: Iterable[str]) -> set[int]:

@@ -10,30 +10,47 @@ import zlib
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from broker.core.shard.shard import Shard
 from broker.protocol import ProtocolError, decode_content, headers_of
-from broker.services.history.blocks import BLOCK_ROWS, decode_open_rows, decode_rows, row_numbers
+from broker.services.history.blocks import (
+    BLOCK_ROWS,
+    decode_open_rows,
+    decode_rows,
+    row_numbers,
+    unpack_rows,
+)
 from broker.services.history.erasure import recent_counts
 from broker.services.history.filters import RowFilter
+from broker.services.history.history import Row
 from broker.services.history.machine import TaskMachine
 from broker.services.history.search import NEWEST, UNITS_MAX
 from broker.services.history.statistics import ByName
 from broker.services.history.summaries import SummaryCache, block_of
-from broker.wire.erasure import Erasable, ErasableQuestion, ErasableStep
+from broker.wire.encoded_bodies import Searchable, searchable_body
+from broker.wire.erasure import Erasable, ErasableQuestion, ErasableStep, Unsearched
 from broker.wire.expected_errors import as_failure
 from broker.wire.hashed_text import HashedSearch, HashedText, decode_hashed_text
 from broker.wire.hidden_arguments import may_lack_arguments
 from broker.wire.phrases import Phrase
 from broker.wire.search_words import searchable_text
 from broker.wire.task_counts import decode_pages, unpack_page
-from broker.wire.task_ends import FAILED, NAME_MAX, EndState, TaskEnd
+from broker.wire.task_ends import FAILED, NAME_MAX, EndState, ResultPlace, TaskEnd, result_place_of
 from broker.wire.tasks import COARSE_MS, EndedTask
 
 PAGES_PER_STEP: Final = 2
+STEP_BYTES: Final = 1 << 20
+"""Size of the decompressed messages at which a step ends, even within a block."""
+
+
+class _Message(NamedTuple):
+    """The stored message of a failed run."""
+
+    headers: str
+    body: Searchable
 
 
 class ErasableSearch:
@@ -51,26 +68,38 @@ class ErasableSearch:
     def runs(self, summaries: SummaryCache) -> ErasableStep:
         """Return the next batch of matching runs, newest first."""
         history, found, units = self._machine.history, list[Erasable](), 0
-        unsearched = Counter[str]()
+        truncated, unsearched, size = Counter[str](), Unsearched(), 0
         lowest = history.first_since(self._filter.since_ms)
         before = min(self._question.before, history.next)
-        while before > lowest and units < UNITS_MAX:
+        while before > lowest and units < UNITS_MAX and size < STEP_BYTES:
             if before > history.first:
                 first = max(history.first, before - BLOCK_ROWS)
                 opened = history.rows[first - history.first : before - history.first]
-                rows = list(enumerate(decode_open_rows(opened), first))
+                rows = list(
+                    zip(range(first, before), decode_open_rows(opened), opened, strict=True)
+                )
             else:
                 at = bisect_left(history.firsts, before) - 1
                 first = history.firsts[at]
                 rows, cost = self._candidates_in_block(at, summaries)
                 units += cost
-            for number, row in reversed(rows):
+            for number, row, (*_, record) in reversed(rows):
                 if number >= before or not self._filter.matches(row):
                     continue
-                if not self._phrase or self._has(row.end, self._phrase):
-                    found.append(self._erasable(row, number))
-                elif may_lack_arguments(row.end):
-                    unsearched[row.end.task] += 1
+                end, place = row.end, result_place_of(record)
+                message = _stored_message(end) if self._phrase else None
+                if not self._phrase or self._has(end, self._phrase, message):
+                    found.append(replace(self._erasable(row, number, message), result=place))
+                else:
+                    if may_lack_arguments(end):
+                        truncated[end.task] += 1
+                    if message and not message.body.is_whole:
+                        unsearched.messages[end.task] = unsearched.messages.get(end.task, 0) + 1
+                    if place is ResultPlace.UNREADABLE:
+                        unsearched.results.append((end.task, end.task_id))
+                if message and (size := size + len(message.body.data)) >= STEP_BYTES:
+                    first = number
+                    break
             units += 5 * len(rows)
             before = first
         return ErasableStep(
@@ -78,12 +107,13 @@ class ErasableSearch:
             before if before > lowest else 0,
             max(0, before - lowest),
             self._question.embedded,
-            dict(unsearched),
+            dict(truncated),
+            unsearched,
         )
 
     def _candidates_in_block(
         self, at: int, summaries: SummaryCache
-    ) -> tuple[list[tuple[int, EndedTask]], int]:
+    ) -> tuple[list[tuple[int, EndedTask, Row]], int]:
         """Return a block's numbered rows, or [] if none can match, and the units of work spent."""
         history = self._machine.history
         id = history.ids[at]
@@ -102,8 +132,11 @@ class ErasableSearch:
             or self._phrase.may_be_in(data)
             or any(self._hashed.may_be_in(salt, data.__contains__) for salt in summary.salts)
         )
-        rows = zip(row_numbers(block), decode_rows(data), strict=True) if may_match else ()
-        return list(rows), 100 + len(data) // 100
+        cost = 100 + len(data) // 100
+        if not may_match:
+            return [], cost
+        rows = zip(row_numbers(block), decode_rows(data), unpack_rows(data), strict=True)
+        return list(rows), cost
 
     def last_errors(self) -> ErasableStep:
         """Return the next batch of matching last errors: those in memory, then the newest pages.
@@ -156,8 +189,8 @@ class ErasableSearch:
     def _matches(self, row: EndedTask) -> bool:
         return self._filter.matches(row) and (not self._phrase or self._has(row.end, self._phrase))
 
-    def _has(self, end: TaskEnd, phrase: Phrase) -> bool:
-        if _has_plain(end, phrase):
+    def _has(self, end: TaskEnd, phrase: Phrase, message: _Message | None = None) -> bool:
+        if _has_plain(end, phrase, message):
             return True
         if not isinstance(end.kept, bytes):
             return False
@@ -171,7 +204,9 @@ class ErasableSearch:
             self._hashed.reveal(text, with_generated=phrase.is_generated)
         )
 
-    def _erasable(self, row: EndedTask, number: int = 0) -> Erasable:
+    def _erasable(
+        self, row: EndedTask, number: int = 0, message: _Message | None = None
+    ) -> Erasable:
         end = as_failure(row.end)  # erased like one, by clients of every version
         kept = end.kept_message
         headers = headers_of(kept.payload) if kept and len(end.task_id) == NAME_MAX else {}
@@ -186,18 +221,25 @@ class ErasableSearch:
             row.queue,
             number,
             long_id,
-            is_embedded=self._whole is not None and not self._has(end, self._whole),
+            is_embedded=self._whole is not None and not self._has(end, self._whole, message),
         )
 
 
-def _has_plain(end: TaskEnd, phrase: Phrase) -> bool:
-    ids = f"{end.task_id} {end.parent_id} {end.root_id} {end.group_id}"
-    if phrase.is_in(f"{searchable_text(end)} {ids} {end.traceback}"):
-        return True
-    if (kept := end.kept_message) is None or not phrase.may_be_in(kept.payload):
-        return False
+def _stored_message(end: TaskEnd) -> _Message | None:
+    if (kept := end.kept_message) is None:
+        return None
     try:
         content = decode_content(kept.payload)
     except ProtocolError:
+        return _Message("", Searchable(kept.payload, True))
+    body = searchable_body(content.properties, content.headers, content.body)
+    return _Message(str(content.headers), body)
+
+
+def _has_plain(end: TaskEnd, phrase: Phrase, message: _Message | None) -> bool:
+    ids = f"{end.task_id} {end.parent_id} {end.root_id} {end.group_id}"
+    if phrase.is_in(f"{searchable_text(end)} {ids} {end.traceback}"):
         return True
-    return phrase.is_in(str(content.headers)) or phrase.is_in_serialized(content.body)
+    if message is None:
+        return False
+    return phrase.is_in(message.headers) or phrase.is_in_serialized(message.body.data)

@@ -150,6 +150,9 @@ class TaskMachine(Machine, TaskLedger):
         if self._context.features >= Release.V0_4:
             self.history.deleted_ms = max(self.history.deleted_ms, newest_ms)
 
+    def history_limits(self) -> tuple[int, int]:
+        return self.limits.keep_ms, self.limits.bytes_max
+
     def interrupted_ms(self, message: int) -> int:
         return self._interruptions.get(message, 0)
 

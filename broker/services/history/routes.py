@@ -135,12 +135,16 @@ class TaskRoutes:
 
     def _find_erasable(self, caller: plans.Caller, operation: erasure.FindErasable) -> plans.Plan:
         def join(steps: dict[int, erasure.ErasableStep]) -> erasure.FoundErasable:
+            unsearched = erasure.Unsearched()
+            for step in steps.values():
+                unsearched.add(step.unsearched)
             return erasure.FoundErasable(
                 [each for step in steps.values() for each in step.found],
                 self._next({shard: step.before for shard, step in steps.items()}),
                 sum(step.left for step in steps.values()),
                 all(step.embedded for step in steps.values()),
                 dict(sum((Counter(step.truncated) for step in steps.values()), Counter[str]())),
+                unsearched,
             )
 
         if operation.source is erasure.Source.RESULTS and not operation.filter.text.strip():

@@ -67,9 +67,9 @@ def near_limits(queue: Queue, now_ms: int, volatile_max: int | None) -> list[Lim
     return [LimitUsage(name, used, most) for name, used, most in rows if is_near(used, most)]
 
 
-def failed_growth(queue: Queue, machine: ShardMachine, now_ms: int) -> int:
-    """Return `QueueStatus.failed_growth`."""
-    if queue.name != FAILED_TASKS or queue.ready < FAILED_TASKS_MIN:
+def failed_growth(queue: Queue, machine: ShardMachine, now_ms: int, oversized: int) -> int:
+    """Return `QueueStatus.failed_growth`. The `oversized` failures have limits of their own."""
+    if queue.name != FAILED_TASKS or queue.ready - oversized < FAILED_TASKS_MIN:
         return 0
     settings = queue.settings
     if (settings.ttl_ms, settings.length_max, settings.bytes_max) != (None, None, None):

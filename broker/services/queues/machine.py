@@ -67,7 +67,7 @@ DUE_MAX = 4_000
 
 _OUTCOMES = tuple(int(outcome) for outcome in c.Outcome)
 _ACK, _BEGUN, _ENDED = int(c.Outcome.ACK), int(c.Outcome.BEGUN), int(c.Outcome.ENDED)
-_DROP = int(c.Outcome.DROP)
+_DROP, _MARK, _UNMARK = int(c.Outcome.DROP), int(c.Outcome.MARK), int(c.Outcome.UNMARK)
 
 
 class QueueMachine(Machine):
@@ -539,15 +539,17 @@ class QueueMachine(Machine):
             return f"the task matches no binding, and cannot be kept in '{queue.name}': {text}"
         return text
 
-    def _settle(self, command: c.Settle) -> Refusal | None:
-        if command.outcome not in _OUTCOMES:
+    def _settle(self, command: c.Settle) -> Answer:
+        is_mark = command.outcome >= _MARK
+        if command.outcome not in _OUTCOMES or (is_mark and self._context.features < Release.V0_6):
             return Refusal(Code.INVALID_ARGUMENT, f"unknown message outcome {command.outcome}")
         state, holder = self._state, command.session
         queue = state.queues.get(command.queue)
         if queue is None:
             return None  # the queue was deleted along with its messages
-        if command.outcome == _BEGUN:
-            self._mark_started(command, queue)
+        missing = None
+        if is_mark or command.outcome == _BEGUN:
+            missing = self._mark_started(command, queue)
         else:
             if command.ends:
                 self._record_runs(command, queue)
@@ -561,7 +563,7 @@ class QueueMachine(Machine):
         queue.deliver()
         if not queue.plain:
             queue.drop_beyond_limits()
-        return None
+        return tuple(missing) if missing and not queue.retired else None
 
     def _record_runs(self, command: c.Settle, queue: Queue) -> None:
         """Add the run records of a `Settle` to the task history.
@@ -580,16 +582,22 @@ class QueueMachine(Machine):
                     # The task has already failed, so it must not also count as revoked.
                     queue.settle(command.session, _ACK, (id,))
 
-    def _mark_started(self, command: c.Settle, queue: Queue) -> None:
+    def _mark_started(self, command: c.Settle, queue: Queue) -> list[int]:
+        """Mark or unmark tasks as started, and return the messages that `reassign` reports."""
         session = self._state.session(command.session)
-        key = (queue.id, WORKER_ID)
-        worker = session.former_consumers.get(key) or Subscription(
-            session.id, WORKER_ID, queue.id, window=0
+        id = FETCHER_ID if command.outcome == _UNMARK else WORKER_ID
+        holder = session.former_consumers.get((queue.id, id)) or Subscription(
+            session.id, id, queue.id, window=0
         )
-        queue.mark_started(worker, command.ids)
-        if worker.held:
+        missing = []
+        if command.outcome == _BEGUN:
+            queue.mark_started(holder, command.ids)
+        else:
+            missing = queue.reassign(holder, command.ids)
+        if holder.held:
             self._state.sessions[session.id] = session
-            session.former_consumers[key] = worker
+            session.former_consumers[queue.id, id] = holder
+        return missing
 
     # --- consumers ------------------------------------------------------------------------
 

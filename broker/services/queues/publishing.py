@@ -86,7 +86,7 @@ class PublishPlanner:
         if not targets:
             plan = self._unroutable(caller, operation, targets is not None, fresh)
             return self._after_sessions(ended, plan) if isinstance(plan, list) else plan
-        if not (sends := self._commands(caller, operation, targets)):
+        if not (sends := self._commands(caller, operation, targets, key == c.LOST_TASKS)):
             self._counters.unroutable += 1
             return p.Confirmed((seq,))
         return self._after_sessions(ended, sends) if ended else sends

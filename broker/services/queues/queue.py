@@ -7,8 +7,8 @@ A message normally passes through these states:
 2. *Ready*, until it is delivered or fetched.
 3. *In flight* (`checked_out`), until it is acknowledged. It becomes ready again if it is requeued
    or released, or if its session closes.
-4. *Started*, if the worker reports that the task must not be rerun. If the session closes before
-   the task finishes, the task is lost and is delivered again only for finalization.
+4. *Started*, if the worker marks the task as one that must not be rerun. If the session closes
+   before the task finishes, the task is lost and is delivered again only for finalization.
 
 A message that expires, is rejected, exceeds a limit or is moved becomes *departing* (see
 `transfers`) if it has a destination exchange. A dead letter that the exchange cannot route is
@@ -296,18 +296,24 @@ class Queue(QueueBase):
                 attributes.forget(id)
 
     def mark_started(self, worker: Subscription, ids: Iterable[int]) -> None:
-        """Mark the listed in-flight messages as started. Call `deliver` afterward.
+        """Move messages to `worker`, which has the session's started tasks; see `reassign`."""
+        self.reassign(worker, ids)
 
-        The messages move to `worker`, the pseudo-consumer for the session's started tasks in this
-        queue, which frees their slots in the prefetch window. Messages that are not in flight to
-        that session are ignored.
+    def reassign(self, holder: Subscription, ids: Iterable[int]) -> list[int]:
+        """Move in-flight messages to a pseudo-consumer of their session. Call `deliver` afterward.
+
+        This frees their slots in the prefetch window. Return the messages that are not in flight to
+        that session.
         """
+        missing = []
         for id in ids:
             consumer = self.checked_out.get(id)
-            if consumer is None or consumer.session != worker.session or consumer is worker:
-                continue
-            worker.held[id] = self._take_from(consumer, id)
-            self.checked_out[id] = worker
+            if consumer is None or consumer.session != holder.session:
+                missing.append(id)
+            elif consumer is not holder:
+                holder.held[id] = self._take_from(consumer, id)
+                self.checked_out[id] = holder
+        return missing
 
     def _take_from(self, consumer: Subscription, id: int) -> int:
         """Remove a message from its consumer's prefetch window, and return its `Held` value."""

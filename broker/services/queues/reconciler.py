@@ -39,6 +39,7 @@ from broker.wire.plans import TOPOLOGY
 
 QUEUES_PER_STEP: Final = 500
 """Number of queues after which the periodic check continues with the next shard in a later step."""
+_SPECIAL_QUEUES: Final = (c.UNROUTABLE_TASKS, c.LOST_TASKS)
 
 
 class QueueReconciler:
@@ -113,8 +114,8 @@ class QueueReconciler:
         for record in self._topology.queues():
             if record.shard == shard.number and not queues.has_queue(record.id):
                 self.create(record)
-            elif record.shard == shard.number and record.name == c.UNROUTABLE_TASKS:
-                self._update_overflow(shard, record)
+            elif record.shard == shard.number and record.name in _SPECIAL_QUEUES:
+                self._update_defaults(shard, record)
         self.configure(shard)
         self._unused.update(queues.unused_queues())
 
@@ -168,12 +169,12 @@ class QueueReconciler:
             ):
                 shard.submit(c.Configure(record.id, wanted, newest))
 
-    def _update_overflow(self, shard: Shard | MemoryShard, record: QueueRecord) -> None:
-        """Correct a queue of unroutable tasks to which an earlier release gave another default."""
+    def _update_defaults(self, shard: Shard | MemoryShard, record: QueueRecord) -> None:
+        """Correct one of the `_SPECIAL_QUEUES`, to which an earlier release gave other settings."""
         settings, index = shard.machine[QueueMachine].view.settings(record.id)
         wanted = self._topology.effective_settings(record).settings
         # No policy has changed, so date the settings by the last entry that they reflect.
-        if settings.overflow != wanted.overflow and index < self._cluster.shard_zero.applied:
+        if settings != wanted and index < self._cluster.shard_zero.applied:
             shard.submit(c.Configure(record.id, wanted, self._cluster.shard_zero.applied))
 
     # --- unused queues --------------------------------------------------------------------

@@ -143,6 +143,9 @@ class QueueRoutes:
             name = operation.name
         else:
             name = operation.queue
+        if name == wire.LOST_TASKS and isinstance(operation, p.Consume):
+            text = f"queue '{name}' cannot be consumed: run its tasks with `raftmq task retry`"
+            raise plans.OperationRefused(Code.NOT_ALLOWED, text)
         seq = operation.seq
         record = self._topology.queue_named(caller.vhost, name)
         place = self._places.locate(record) if record is not None else None

@@ -20,8 +20,10 @@ from broker.services.queues.finalize.leader import FinalizationProposer
 from broker.services.queues.history.recorder import SAMPLES, HistoryRecorder
 from broker.services.queues.history.routes import HistoryRoutes
 from broker.services.queues.limit_usage import failed_growth, near_limits
+from broker.services.queues.lost_names import LostNames
 from broker.services.queues.machine import QueueMachine
 from broker.services.queues.metrics import QueueCounts
+from broker.services.queues.oversized_failures import OversizedFailures
 from broker.services.queues.pacing import DeliveryPacer
 from broker.services.queues.pages import joined_calls_set_aside
 from broker.services.queues.places import QueueLocator
@@ -40,6 +42,7 @@ from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.base import convert_struct
 from broker.wire.commands import command_id, decode
+from broker.wire.features import Release
 from broker.wire.keys import PURGE_PREVIEW, KeyOperation, PurgeQuestion
 from broker.wire.plans import Caller, Place, Plan
 from broker.wire.queues import QueueOperation
@@ -114,6 +117,8 @@ class QueueService(Service):
         self._rates = Rates(cluster.now_ms)
         self.recorder = HistoryRecorder(host, self._rates)
         self._history_routes = HistoryRoutes(cluster, self.recorder.history)
+        self._lost_names = LostNames()
+        self._oversized = OversizedFailures(cluster)
         self._paused_tasks = PausedTaskFilter()
         self._unresponsive = UnresponsiveConsumers(host)
 
@@ -234,6 +239,7 @@ class QueueService(Service):
                 may_decline,
                 has_backlog,
                 may_buffer and is_stored,
+                is_stored and shard.machine.features >= Release.V0_6,
             ),
         )
         return size
@@ -350,6 +356,7 @@ class QueueService(Service):
     def run_maintenance(self) -> None:
         self.queues.check_periodically()
         self._unresponsive.suspend()
+        self._oversized.enforce_limits()
         self.recorder.collect()
 
     # --- message counts by state ----------------------------------------------------------
@@ -420,7 +427,8 @@ class QueueService(Service):
             set_aside=[] if aside is None else aside.summaries(joined),
             had_workers=view.has_workers(record.id),
             near_limits=near_limits(queue, now_ms, volatile_max),
-            failed_growth=failed_growth(queue, machine, now_ms),
+            failed_growth=failed_growth(queue, machine, now_ms, self._oversized.count(record.id)),
+            lost_names=self._lost_names.of(queue, shard),
         )
 
 

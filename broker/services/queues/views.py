@@ -90,8 +90,10 @@ class QueueViews:
         chords = partial(scan_chords, self._cluster)
         questions.register(SCAN_CHORDS, ChordsQuestion, chords, WEIGHT_PER_ITERATION)
 
-    def browse(self, view: View, question: wire.BrowseQuestion) -> wire.PageView:
+    def browse(self, view: View, question: wire.BrowseQuestion) -> wire.PageView | wire.PayloadPage:
         """Return a page of a queue's messages."""
+        if question.whole:
+            return _payloads(view, question)
         if question.ids:
             return self._browse_by_id(view, question)
         state, cursor = wire.MessageState(question.state), question.after
@@ -269,6 +271,23 @@ class QueueViews:
             since_ms=view.machine.time_of(command_id(seen.since, 0)),
             **client_of(self._cluster, seen.session),
         )
+
+
+def _payloads(view: View, question: wire.BrowseQuestion) -> wire.PayloadPage:
+    """Return up to `READ_MAX` bytes of whole messages, or a single larger one."""
+    found: list[tuple[int, bytes]] = []
+    size = looked = 0
+    for id in question.ids:
+        if view.machine[QueueMachine].view.message_state(question.queue, id) is not None:
+            payload = view.message(id).payload
+            if found and size + len(payload) > READ_MAX:
+                break
+            found.append((id, payload))
+            size += len(payload)
+        looked += 1
+        if size >= READ_MAX:
+            break
+    return wire.PayloadPage(payloads=found, looked=looked)
 
 
 class _PageBuilder:

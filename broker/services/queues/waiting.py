@@ -21,7 +21,7 @@ from broker.wire.queues import Reason
 from broker.wire.settings import PRIORITY_MAX
 
 FETCHER_ID = -1
-"""Consumer id under which individually fetched messages are tracked.
+"""Consumer id under which fetched messages, and tasks whose start mark was undone, are tracked.
 
 It cannot collide with the ids that clients choose, which are at least 0.
 """

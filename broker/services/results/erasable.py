@@ -20,7 +20,15 @@ from broker.services.results.records import IS_NUMBER, KEY_BYTES, split
 from broker.services.results.routes import group_digest, key_digest
 from broker.task_model.chord_keys import BODY, KEY_FIELD, OFFER, REPAIR
 from broker.wire import commands as c
-from broker.wire.erasure import RESULT_KEYS, ChordCopy, Erasable, ErasableQuestion, ErasableStep
+from broker.wire.encoded_bodies import searchable_result
+from broker.wire.erasure import (
+    RESULT_KEYS,
+    ChordCopy,
+    Erasable,
+    ErasableQuestion,
+    ErasableStep,
+    Unsearched,
+)
 from broker.wire.phrases import Phrase, string_at
 
 STEP_RESULTS: Final = 256
@@ -50,12 +58,21 @@ def find_erasable(shard: Shard, question: ErasableQuestion) -> ErasableStep:
     while machine.count_between(low, high) > STEP_RESULTS:
         high = (low + high) // 2
     found: list[Erasable] = []
+    unsearched = Unsearched()
     read_max, size = shard.bytes_read + STEP_BYTES, 0
     for id in machine.ids_between(low, high):
         if size > STEP_BYTES or shard.bytes_read > read_max:
-            return ErasableStep(found, highest - id, embedded=question.embedded)
-        for key, value in _values(shard, id):
+            return ErasableStep(
+                found, highest - id, embedded=question.embedded, unsearched=unsearched
+            )
+        for key, stored in _values(shard, id):
+            if (searchable := searchable_result(stored)) is None:
+                continue  # its run has `ResultPlace.UNREADABLE`
+            value = searchable.data
             size += len(value)
+            if not searchable.is_whole:  # its ID, and so its virtual host, is at the end
+                unsearched.large_results += 1
+                continue
             if not phrase.is_in_serialized(value):
                 continue
             is_embedded = question.embedded and not whole.is_in_serialized(value)
@@ -65,7 +82,8 @@ def find_erasable(shard: Shard, question: ErasableQuestion) -> ErasableStep:
                 )
             elif task_id := _task_id(question.vhost, key, value):
                 found.append(Erasable(shard.number, task_id, is_embedded=is_embedded))
-    return ErasableStep(found, highest - high - 1 if high < end else 0, embedded=question.embedded)
+    before = highest - high - 1 if high < end else 0
+    return ErasableStep(found, before, embedded=question.embedded, unsearched=unsearched)
 
 
 def _values(shard: Shard, id: int) -> Iterator[tuple[bytes, bytes]]:

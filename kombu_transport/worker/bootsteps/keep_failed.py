@@ -1,4 +1,4 @@
-"""The bootstep that `safe_defaults(keep_failed=True)` adds. It works with any broker."""
+"""The bootstep that `keep_failed` adds. With `safe_defaults`, it works with any broker."""
 
 from __future__ import annotations
 

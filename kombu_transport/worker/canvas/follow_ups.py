@@ -16,7 +16,7 @@ import copy
 import logging
 import sys
 from asyncio import CancelledError
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial, wraps
 from typing import Any, TypeVar
 
@@ -26,12 +26,14 @@ from kombu.exceptions import OperationalError
 
 from broker.task_model.links import REPAIRS_PART
 from broker.task_model.original_task import ORIGINAL
-from broker.task_model.workflows import nodes_in, own_tasks
+from broker.task_model.workflows import own_tasks, tasks_of_chain
+from kombu_transport.publishing.digests import digest_of_built
 from kombu_transport.publishing.retries import IS_FOLLOW_UP, is_temporary, publish_with_retries
-from kombu_transport.publishing.steps import Steps, current_steps, digest_of
+from kombu_transport.publishing.steps import Steps, current_steps
 from kombu_transport.publishing.stream import BLOCK
 from kombu_transport.runtime.async_runs import CURRENT_RUN
 from kombu_transport.worker.cancellation import is_cancelled
+from kombu_transport.worker.outcome.claims import noting_replacement
 from kombu_transport.worker.outcome.late_runs import claiming_replacement, claiming_retry
 from kombu_transport.worker.outcome.soft_limits import ignoring_soft_limit
 from kombu_transport.worker.recording.retry_state import storing_state_first
@@ -98,27 +100,25 @@ def replacing_once(replace: Callable[..., Any], _: object) -> Callable[..., Any]
 
     @wraps(replace)
     def replace_once(self: Any, /, sig: Any, *args: Any, **options: Any) -> Any:
-        if not has_message(self.request):
+        if not has_message(context := self.request):
             return replace(self, sig, *args, **options)
-        nodes_in(sig)  # runs its generators, whose errors `digest_of` would swallow
-        with continuation_steps(self.request, digest_of(sig)):
+        with continuation_steps(context, digest_of_built(sig, (context.args, context.kwargs))):
             return replace(self, sig, *args, **options)
 
     return replace_once
 
 
 def replacing_reliably(on_replace: Callable[..., Any], root: object) -> Callable[..., Any]:
-    send = requeuing_if_unsent(claiming_replacement(on_replace), root)
+    send = requeuing_if_unsent(claiming_replacement(noting_replacement(on_replace)), root)
 
     @wraps(on_replace)
     def send_once(self: Any, /, sig: Any, *args: Any, **options: Any) -> Any:
         context, frozen = self.request, current_steps()
-        for task in own_tasks(sig) if frozen else ():
-            if (own := task["options"])["task_id"] == context.id:
-                own.update(call_options(context))
-                for name in (ORIGINAL, REPAIRS_PART):  # Celery passes on no headers
-                    if value := context.get(name):
-                        own["headers"] = {**(own.get("headers") or {}), name: value}
+        if frozen and (heir := _options_of_heir(sig, context)) is not None:
+            heir.update(call_options(context))
+            for name in (ORIGINAL, REPAIRS_PART):  # Celery passes on no headers
+                if value := context.get(name):
+                    heir["headers"] = {**(heir.get("headers") or {}), name: value}
         # A block of its own, because the finalizer sends a claimed replacement that is frozen.
         with Steps(f"{frozen.key}/frozen" if frozen else None) as steps:
             try:
@@ -127,6 +127,17 @@ def replacing_reliably(on_replace: Callable[..., Any], root: object) -> Callable
                 note_continued(context, steps)
 
     return send_once
+
+
+def _options_of_heir(sig: Any, context: Any) -> Any:
+    """Find the task that takes the replaced one's place. Other steps can have its ID too."""
+
+    def with_own_id(tasks: Iterable[Any]) -> list[Any]:
+        return [each["options"] for each in tasks if each["options"]["task_id"] == context.id]
+
+    found = with_own_id(own_tasks(sig))  # Celery has appended the rest of the chain
+    own = len(found) - len(with_own_id(tasks_of_chain(context.chain)))
+    return found[own - 1] if own > 0 else None
 
 
 def requeuing_if_unsent(method: Callable[..., Any], _: object) -> Callable[..., Any]:

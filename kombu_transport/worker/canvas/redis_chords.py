@@ -7,24 +7,30 @@ the body. Earlier versions can neither count a part twice nor tell who sends the
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable
-from functools import partial, wraps
+from functools import wraps
 from typing import Any, Final
 
 import celery
+from celery import states
 
 from kombu_transport.publishing.chord_sends import Overriding
+from kombu_transport.worker.outcome.redis_repair import (
+    RECOUNT_S,
+    note_failed_chord,
+    note_failed_part,
+    read_progress,
+)
 from kombu_transport.worker.outcome.soft_limits import ignoring_soft_limit
 from kombu_transport.worker.outcome.unsent_steps import (
     CAN_RECOUNT,
     MAY_WAIT_FOR_CHORD,
     ChordBlocked,
+    unless_killed,
 )
 from kombu_transport.worker.step_keys import CALL_PROPERTY, body_steps
 
-RECOUNT_S: Final = 0.5
 _HAS_LEASES: Final = celery.VERSION[:2] >= (5, 7)
 
 
@@ -33,11 +39,13 @@ def counting_until_ended(count: Callable[..., Any], _: object) -> Callable[..., 
 
     @wraps(count)
     @ignoring_soft_limit()
-    def count_part(self: Any, /, request: Any, *args: Any, **options: Any) -> Any:
-        backend = _keeping_chord_if_killed(self) if _HAS_LEASES else self
+    def count_part(self: Any, /, request: Any, state: str, *args: Any, **options: Any) -> Any:
+        backend = _keeping_chord(self, request.group) if _HAS_LEASES else self
+        if _HAS_LEASES and state in states.PROPAGATE_STATES and request.id and request.group:
+            note_failed_part(self, request)
         while True:
             with body_steps(request.group, request.chord, request):
-                counted = count(backend, request, *args, **options)
+                counted = count(backend, request, state, *args, **options)
             if not (_HAS_LEASES and _may_be_repeated(self.app) and _is_stuck(self, request.group)):
                 return counted
             if not MAY_WAIT_FOR_CHORD.get():
@@ -49,15 +57,20 @@ def counting_until_ended(count: Callable[..., Any], _: object) -> Callable[..., 
     return count_part
 
 
-def _keeping_chord_if_killed(backend: Any) -> Overriding:
-    """Celery ends a chord in `finally`, even if a signal has interrupted its body or errbacks."""
+def _keeping_chord(backend: Any, group_id: str) -> Overriding:
+    """Return a backend whose chord can be finished after a kill, and repaired after a failure."""
 
-    def unless_killed(owner: Any, name: str, /, *args: Any, **options: Any) -> Any:
-        return isinstance(sys.exc_info()[1], SystemExit) or getattr(owner, name)(*args, **options)
+    def fail(*args: Any, **options: Any) -> Any:
+        note_failed_chord(backend, group_id)
+        return backend.chord_error_from_stack(*args, **options)
 
-    client = Overriding(backend.client, delete=partial(unless_killed, backend.client, "delete"))
-    clean_up = partial(unless_killed, backend, "_chord_cleanup_script")
-    return Overriding(backend, client=client, _chord_cleanup_script=clean_up)
+    client = Overriding(backend.client, delete=unless_killed(backend.client.delete))
+    clean_up = unless_killed(
+        lambda *args, **options: backend._chord_cleanup_script(*args, **options)
+    )
+    return Overriding(
+        backend, client=client, _chord_cleanup_script=clean_up, chord_error_from_stack=fail
+    )
 
 
 def _may_be_repeated(app: Any) -> bool:
@@ -74,8 +87,5 @@ def _is_stuck(backend: Any, group_id: str | None) -> bool:
     """Return whether a chord has all of its parts, but has not ended, which deletes its size."""
     if not group_id:
         return False
-    parts, size, added = (backend.get_key_for_group(group_id, key) for key in (".j", ".s", ".t"))
-    with backend.client.pipeline() as reads:
-        count_parts = reads.zcard if backend._chord_zset else reads.llen
-        count, size, added = count_parts(parts).get(size).get(added).execute()
-    return size is not None and count == int(size) + int(added or 0)
+    count, size, added = read_progress(backend, group_id)
+    return size is not None and count == int(size) + added

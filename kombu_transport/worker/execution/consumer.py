@@ -18,7 +18,7 @@ from celery.exceptions import InvalidTaskError, NotRegistered
 from celery.signals import worker_ready
 from kombu import Consumer
 
-from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, WORKER
+from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS, LOST_TASKS, WORKER
 from broker.wire.set_aside import CODE_VERSION
 from kombu_transport.declaring import declare_for_worker
 from kombu_transport.internals import LATE_SUBSCRIPTION, OUTCOME_CLAIMS, SAFE_DEPLOYS
@@ -32,15 +32,22 @@ from kombu_transport.worker.deploys.declining import (
     seconds_until_expiry,
 )
 from kombu_transport.worker.deploys.signatures import code_version
+from kombu_transport.worker.execution.cold_shutdown import defer_cold_signals
 from kombu_transport.worker.execution.lifecycle import Lifecycle
 from kombu_transport.worker.execution.request_hooks import (
     extend_requests,
+    gating_starts,
     observing_runs,
     request_to_finalize,
 )
 from kombu_transport.worker.failures.crash_limit import Admission, return_suspect
+from kombu_transport.worker.failures.kept_tasks import NOT_CONSUMABLE
+from kombu_transport.worker.failures.late_successes import (
+    check_after_reconnection,
+    check_after_start,
+)
 from kombu_transport.worker.finalizing.reasons import FinalizeReason, reason_for
-from kombu_transport.worker.monitoring.report import report_running
+from kombu_transport.worker.monitoring.report import active_requests, report_running
 from kombu_transport.worker.outcome.late_runs import guard_tracers
 from kombu_transport.worker.scoped_runs import scope_tracers
 from kombu_transport.worker.step_keys import detect_redrive
@@ -60,7 +67,11 @@ def preparing_tasks(update_strategies: Callable[..., None], consumer: Any) -> Ca
         install(CONSUMER_PATCHES, app=consumer.app, consumer=consumer)
         if not lifecycle.has_connected:
             lifecycle.has_connected = True
+            defer_cold_signals(consumer.controller)
             declare_for_worker(consumer)
+            check_after_start(consumer)
+        else:
+            check_after_reconnection(lifecycle, active_requests())
         update_strategies(*args, **options)
         if not missing_names(OUTCOME_CLAIMS):
             guard_tracers(consumer.app)
@@ -90,6 +101,14 @@ class TaskConsumer(Consumer):
             worker = self._lifecycle.consumer
             self._may_decline = not missing_names(SAFE_DEPLOYS, consumer=worker)
             report_running(worker)
+
+    def add_queue(self, queue: Any, *args: Any, **options: Any) -> Any:
+        if self._lifecycle is not None and queue.name == LOST_TASKS:
+            # Celery has already selected it, so the worker would fail after its next reconnection.
+            self._lifecycle.consumer.app.amqp.queues.deselect(LOST_TASKS)
+            logger.error(NOT_CONSUMABLE)  # raising would stop every worker that got the command
+            return queue
+        return super().add_queue(queue, *args, **options)
 
     def consume(self, no_ack: bool | None = None, *args: Any, **options: Any) -> None:
         if self._lifecycle is None:
@@ -205,6 +224,11 @@ CONSUMER_PATCHES: Final = (
         "consumer:update_strategies",
         preparing_tasks,
         "Tasks that are registered after startup also need RaftMQ's request class.",
+    ),
+    Patch(
+        "consumer:on_task_request",
+        gating_starts,
+        "Celery starts a task before the broker has its early acknowledgment.",
     ),
     Patch(
         "consumer:pool.apply_async",

@@ -1,10 +1,13 @@
-"""Keeps the prefork pool from resending a task that a dead process had already started."""
+"""Keeps a dead process from making the prefork pool resend its task, hang or crash."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
+from threading import RLock
 from typing import Any
+
+from billiard.sharedctypes import synchronized
 
 
 def reading_last_messages(on_partial_read: Callable[..., None], _: object) -> Callable[..., None]:
@@ -20,3 +23,30 @@ def reading_last_messages(on_partial_read: Callable[..., None], _: object) -> Ca
         on_partial_read(pool, job, proc, *args, **options)
 
     return read_first
+
+
+def counting_without_shared_lock(create: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap the method that starts a process, so that its results are counted under a local lock.
+
+    An exiting process polls that counter, and a hard time limit can kill it while it holds the
+    shared lock. Only the pool writes the counter, so it does not need that lock.
+    """
+
+    @wraps(create)
+    def create_and_detach(pool: Any, *args: Any, **options: Any) -> Any:
+        process, counters = create(pool, *args, **options), pool._on_ready_counters
+        counters[process.pid] = synchronized(counters[process.pid].get_obj(), RLock())
+        return process
+
+    return create_and_detach
+
+
+def skipping_exited(track: Callable[..., None], _: object) -> Callable[..., None]:
+    """Wrap the method that watches a process, which fails for one that is not reaped yet."""
+
+    @wraps(track)
+    def track_unless_exited(pool: Any, proc: Any, *args: Any, **options: Any) -> None:
+        if getattr(proc, "_sentinel_poll", 0) is not None:  # else the pool's timer replaces it
+            track(pool, proc, *args, **options)
+
+    return track_unless_exited

@@ -10,6 +10,7 @@ from celery.concurrency import solo, thread
 from broker.wire.task_ends import EndState
 from kombu_transport.config.options import parse
 from kombu_transport.message import RunId
+from kombu_transport.worker.execution.start_gate import StartGate
 from kombu_transport.worker.failures.crash_limit import CrashCounter
 from kombu_transport.worker.finalizing.finalizer import Finalizer
 from kombu_transport.worker.monitoring.task_monitor import TaskMonitor
@@ -31,8 +32,9 @@ class Lifecycle:
         self.monitor = TaskMonitor(consumer, options.hung_task_after)
         self.runs_in_process = isinstance(pool, solo.TaskPool | thread.TaskPool) or pool.is_green
         """Whether the pool calls `on_accepted` and then runs the task in the same thread."""
-        self.recent_runs: deque[tuple[RunId, EndState]] = deque(maxlen=RECENT_RUNS_MAX)
-        """Outcomes of recent runs that were acknowledged early. They are kept because the broker
+        self.gate = StartGate(consumer, self.runs_in_process)
+        self.recent_runs: deque[tuple[RunId, EndState, str, bytes]] = deque(maxlen=RECENT_RUNS_MAX)
+        """Outcomes, task IDs and records of recent runs that were acknowledged early. The broker
         considers a run lost if the worker was disconnected when it finished.
         """
         self.unstarted: list[Any] = []  #: requests of resumable tasks that may not have started

@@ -47,7 +47,7 @@ from kombu_transport.worker.finalizing.callback_context import exception_info
 from kombu_transport.worker.finalizing.evidence import origin_of
 from kombu_transport.worker.finalizing.reasons import FinalizeReason
 from kombu_transport.worker.monitoring.coroutines import has_coroutine
-from kombu_transport.worker.outcome.claims import is_guarded
+from kombu_transport.worker.outcome.claims import is_guarded, start_new_call
 from kombu_transport.worker.outcome.facts import Origin
 from kombu_transport.worker.outcome.unsent_steps import ChordBlocked, abilities_of, count_in_chord
 from kombu_transport.worker.recording.pending_results import is_stored
@@ -55,7 +55,7 @@ from kombu_transport.worker.recording.records import record_run, unwrap_error
 from kombu_transport.worker.recording.retry_state import store_retry
 from kombu_transport.worker.revocations import adopt_revocation
 from kombu_transport.worker.settlement import report
-from kombu_transport.worker.step_keys import retrying_once
+from kombu_transport.worker.step_keys import REDRIVEN_PROPERTY, retrying_once
 
 logger = logging.getLogger("kombu_transport.worker.request")  # its released name
 
@@ -144,6 +144,8 @@ class TrackedRequest(Request):
         if not _is_tracked(self):
             runs.keep_if_failed(self, exc_info, error)
             return handle()
+        if isinstance(error, WorkerLostError) and not return_ok and runs.may_run_again(self):
+            self.raftmq.runs_again, handle = True, partial(runs.requeue_lost, self, handle)
         if runs.report_end(self, error, has_returned=return_ok):
             runs.fail(self, exc_info, error, handle, return_ok)
         return None
@@ -170,7 +172,7 @@ class TrackedRequest(Request):
             if requeues_on_timeout(self.task):
                 self.reject(requeue=True)  # Celery 5.5 forgets to, and so does a failing backend
             elif keeps_failed(self.app):
-                keep(self.app, self.message)
+                keep(self)
         else:
             return
         if requeues_on_timeout(self.task):  # the next run may succeed, or complete this one
@@ -207,6 +209,8 @@ class TrackedRequest(Request):
             else:
                 if error is not None:
                     record_run(self, EndState.RETRY, error=error)
+                if self.raftmq.has_outcome:
+                    start_new_call(self)
                 report(message, Event.REQUEUE)
         super().reject(requeue, *args, **kwargs)
 
@@ -255,9 +259,11 @@ class TrackedRequest(Request):
         meta = super()._success_was_stored(*args, **kwargs)
         if not meta or self.raftmq.lifecycle is None:
             return meta
-        context, origin = self._context, origin_of(meta, self.message)
-        runs_again = not has_failed_permanently(self.task, self.message, WorkerLostError())
-        needs_proof = runs_again and (context.callbacks or context.chain)  # they may be unsent
+        context, origin = self._context, origin_of(meta, self)
+        runs_again = not has_failed_permanently(self, WorkerLostError())
+        # Its successors may be unsent, or the success may be that of an earlier call.
+        is_doubtful = context.callbacks or context.chain or REDRIVEN_PROPERTY in context.properties
+        needs_proof = runs_again and is_doubtful
         if origin is not Origin.OWN and (needs_proof or origin is not Origin.LIKELY_OWN):
             return False
         record_run(self, EndState.SUCCESS)

@@ -51,6 +51,18 @@ def _tracked(base: type) -> Any:
     return type(base.__name__, (base, TrackedRequest), {})
 
 
+def gating_starts(on_task_request: Callable[..., Any], _: object) -> Callable[..., Any]:
+    """Wrap the function that passes a request to the pool once its ETA and rate limit allow."""
+
+    def pass_gate(request: Any, *args: Any, **options: Any) -> Any:
+        hand_over = partial(on_task_request, request, *args, **options)
+        if isinstance(request, TrackedRequest) and request.raftmq.lifecycle is not None:
+            return request.raftmq.lifecycle.gate.submit(request, hand_over)
+        return hand_over()
+
+    return pass_gate
+
+
 def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[..., Any]:
     """Wrap a pool's `apply_async` so that a request is notified no matter how its run ends."""
     lifecycle: Lifecycle = consumer.raftmq

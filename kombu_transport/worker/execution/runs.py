@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import Terminated, WorkerLostError
@@ -19,12 +19,11 @@ from celery.exceptions import (
     Ignore,
     Reject,
     Retry,
-    TaskRevokedError,
     TimeLimitExceeded,
 )
 from celery.worker import state as worker_state
 
-from broker.errors import RaftMQError
+from broker.errors import RaftMQError, Unavailable
 from broker.wire.task_ends import INTERRUPTION_ERROR, EndState
 from kombu_transport.errors import BrokerUnavailable, ResultsUnavailable
 from kombu_transport.message import FENCING_TOKEN
@@ -40,6 +39,7 @@ from kombu_transport.worker.deploys.trial_runs import FailedTrial, record_failed
 from kombu_transport.worker.execution.lifecycle import Lifecycle
 from kombu_transport.worker.failures.dead_letters import (
     has_failed_permanently,
+    is_requeued_if_lost,
     keep,
     keeps_failed,
     requeues_on_timeout,
@@ -54,6 +54,7 @@ from kombu_transport.worker.outcome.claims import AlreadyDecided
 from kombu_transport.worker.outcome.facts import DecisionCause, TaskOutcome
 from kombu_transport.worker.outcome.unsent_steps import (
     ChordBlocked,
+    Unreported,
     abilities_of,
     without_waiting_for_chords,
 )
@@ -78,6 +79,8 @@ from kombu_transport.worker.settlement import report
 
 logger = logging.getLogger(__name__)
 
+_UNDECIDED: Final = (Reject, Retry, Ignore, WorkerLostError, TimeLimitExceeded, SystemExit)
+
 
 @dataclass(slots=True)
 class RunNotes:
@@ -89,28 +92,25 @@ class RunNotes:
     checkpoint_ms: int = 0  #: a resumed task has been waiting only since its last checkpoint
     error: BaseException | None = None  #: what ended the run
     is_outcome_open: bool = False  #: it timed out, but its redelivery decides the outcome
+    has_outcome: bool = False  #: the tracer has reported one, so a requeue starts a new call
     signum: Any = None  #: the signal that terminated the run
+    runs_again: bool = False  #: its process died, and `may_run_again` applies
+    is_failure_stored: bool = False  #: the finalizer has at least started to store one
+    is_kept: bool = False  #: a copy of its message is in a queue of dead letters
 
 
 def start_run(request: Any, lifecycle: Lifecycle) -> bool:
     """Report that the pool has accepted the task, and return whether it will run."""
-    message, is_early = request.message, not request.task.acks_late
+    message = request.message
+    event = Event.START if request.task.acks_late else Event.START_ACKNOWLEDGED
     if not lifecycle.runs_in_process:
-        report(message, Event.START_ACKNOWLEDGED if is_early else Event.START)
+        report(message, event)
         return True
     # These pools wait for a free slot after Celery has checked for a revocation.
     if is_revoked(request.id) and message.run_state.phase is Phase.DISPATCHED:
         logger.info("Discarding revoked task: %s[%s]", request.name, request.id)
         request._announce_revoked("revoked", False, None, False)
-    if not report(message, Event.START_ACKNOWLEDGED if is_early else Event.START):
-        return not message.run_state.is_taken_over
-    if is_early and not _is_acknowledgment_sent(message):
-        worker_state.task_ready(request)
-        report(message, Event.RELEASE)
-        logger.info("Task %s[%s] was requeued after a connection loss", request.name, request.id)
-        # Raising an exception is the only way to stop the pool from running the task.
-        raise TaskRevokedError(request.id)
-    return True
+    return report(message, event) or not message.run_state.is_taken_over
 
 
 def on_pool_result(request: Any, result: Any, **kwargs: Any) -> None:
@@ -124,7 +124,9 @@ def on_pool_result(request: Any, result: Any, **kwargs: Any) -> None:
     if isinstance(result, ExceptionInfo):  # an exception escaped from Celery's tracer
         on_pool_error(request, request.on_failure, result)
         return
-    failed, _, runtime = result
+    failed, value, runtime = result
+    if failed:
+        request.raftmq.has_outcome = not isinstance(unwrap_error(value), _UNDECIDED)
     if failed is False and runtime is None:  # gevent or eventlet killed the greenlet
         if request.message.run_state.phase is Phase.RUNNING:
             error = WorkerLostError("The task's greenlet was killed.")
@@ -147,8 +149,11 @@ def on_pool_result(request: Any, result: Any, **kwargs: Any) -> None:
 
 
 def on_pool_error(request: Any, callback: Any, exc_info: Any, *args: Any, **kwargs: Any) -> None:
+    error = unwrap_error(exc_info)
+    # Celery's tracer lets a `Reject` escape only from a handler, such as `on_success`.
+    request.raftmq.has_outcome = isinstance(error, Reject) and not isinstance(error, Unreported)
     callback(exc_info, *args, **kwargs)
-    if not isinstance(unwrap_error(exc_info), TimeLimitExceeded):  # `on_timeout` follows
+    if not isinstance(error, TimeLimitExceeded):  # `on_timeout` follows
         _end_if_bypassed(request)
 
 
@@ -163,6 +168,7 @@ def _end_if_bypassed(request: Any) -> None:
     state = request.message.run_state
     if state.is_active and state.settlement is not None and report(request.message, Event.RETURN):
         report(request.message, Event.HANDLED)
+    request.message.lifecycle.gate.vacate(request.message)
 
 
 def finalize_if_ended(request: Any) -> None:
@@ -179,7 +185,7 @@ def _hand_over_if_ended(request: Any, error: BaseException) -> bool:
     """Pass a killed run to the finalizer if it already has an outcome. Return whether so."""
     if _is_requeued_after(request, error):  # its redelivery decides
         return False
-    is_final = has_failed_permanently(request.task, request.message, error)
+    is_final = has_failed_permanently(request, error)
     is_retried = isinstance(error, WorkerLostError) and not is_final
     facts = facts_of(request, DecisionCause.RUN_LOST, TaskOutcome(states.PENDING))
     question = decision.has_ended_before_kill(facts, is_final=is_final, is_retried=is_retried)
@@ -189,7 +195,9 @@ def _hand_over_if_ended(request: Any, error: BaseException) -> bool:
                 return False
     except Exception as problem:  # noqa: BLE001  from the broker or any result backend
         logger.warning("Cannot check the outcome of task %s yet: %s", request.id, problem)
-        if not facts.is_guarded:
+        # The finalizer checks again or, if the session has ended, leaves that to the redelivery.
+        is_cut_off = isinstance(problem, Unavailable | BrokerUnavailable | ResultsUnavailable)
+        if not (facts.is_guarded or (is_cut_off and isinstance(error, WorkerLostError))):
             return False
     worker_state.task_ready(request)
     finalize(request, FinalizeReason.RESULT_LOST, error)
@@ -209,8 +217,30 @@ def _is_requeued_after(request: Any, error: BaseException) -> bool:
     if isinstance(error, WorkerLostError):
         if retries_on_worker_lost(request.task):  # a retry is a new message, without the claim
             return False
-        return bool(request.task.acks_late and request.task.reject_on_worker_lost)
+        return is_requeued_if_lost(request)
     return isinstance(error, TimeLimitExceeded) and requeues_on_timeout(request.task)
+
+
+def may_run_again(request: Any) -> bool:
+    """Return whether a task whose process has died is requeued, although Celery would fail it.
+
+    Late acknowledgment declares that a task is idempotent. One more run survives a kill that had
+    another cause, without letting a poison task loop.
+    """
+    task = request.task
+    is_default = task.reject_on_worker_lost is None and not retries_on_worker_lost(task)
+    crashes = request.message.lifecycle.crashes
+    return bool(task.acks_late and is_default and crashes.is_first_crash(request.message))
+
+
+def requeue_lost(request: Any, handle: Callable[[], object]) -> object:
+    """Do what Celery's `handle` would do with `reject_on_worker_lost`."""
+    if request._success_was_stored():
+        return handle()
+    worker_state.task_ready(request)
+    text = "Task %s[%s] was lost with its process, and will run once more: %r"
+    logger.error(text, request.name, request.id, request.raftmq.error)
+    return request.reject(requeue=True)
 
 
 def as_lost_process(request: Any, raised: BaseException) -> Any:
@@ -239,20 +269,25 @@ def report_end(request: Any, error: BaseException, *, has_returned: bool) -> boo
     return report(message, Event.KILLED) and not (is_killed and _hand_over_if_ended(request, error))
 
 
-def keep_if_failed(request: Any, exc_info: Any, error: BaseException) -> None:
+def keep_if_failed(
+    request: Any, exc_info: Any, error: BaseException, *, is_lost: bool = False
+) -> None:
     if (
-        keeps_failed(request.app)
-        and has_failed_permanently(request.task, request.message, error)
+        keeps_failed(request.app, is_lost=is_lost)
+        and has_failed_permanently(request, error)
         and not is_expected(request.task, exc_info)
     ):
-        keep(request.app, request.message)
+        keep(request)
 
 
 def fail(
     request: Any, exc_info: Any, error: BaseException, handle: Callable[[], object], return_ok: bool
 ) -> None:
     assert request.raftmq.lifecycle is not None
-    keep_if_failed(request, exc_info, error)
+    has_raised = return_ok and not exc_info.internal
+    keep_if_failed(
+        request, exc_info, error, is_lost=isinstance(error, WorkerLostError) and not has_raised
+    )
     if isinstance(error, FailedTrial):
         record_failed_trial(request.message)
         return give_back(request, Event.RELEASE)
@@ -263,15 +298,25 @@ def fail(
     if isinstance(error, AlreadyDecided):
         worker_state.task_ready(request)
         return finalize(request, FinalizeReason.REDELIVERED)
-    if return_ok or has_failed_permanently(request.task, request.message, error):
+    # A task that was acknowledged early cannot be requeued, so it keeps the outcome that it has.
+    keeps_outcome = request.raftmq.has_outcome and not request.task.acks_late
+    if return_ok or keeps_outcome or has_failed_permanently(request, error):
         claims.release(
-            request, has_outcome=not isinstance(error, Retry | Ignore) or _has_claimed(request)
+            request,
+            has_outcome=not isinstance(error, Retry | Ignore) or _has_claimed(request),
+            may_be_replaced=isinstance(error, Ignore),
         )
-    if isinstance(error, Reject) and not (error.requeue and request.task.acks_late):
+    if isinstance(error, Reject) and not (
+        error.requeue and (request.task.acks_late or keeps_outcome)
+    ):
         worker_state.task_ready(request)
         return finalize(request, FinalizeReason.REJECTED, error)
     request.raftmq.error, has_stored = error, record_stored_failure(request, exc_info)
-    state = EndState.FAILURE if has_stored else record_failure(request, exc_info)
+    state = (
+        EndState.FAILURE
+        if has_stored
+        else record_failure(request, exc_info, has_returned=has_raised)
+    )
     if isinstance(error, MemoryError) and request.raftmq.lifecycle.runs_in_process and return_ok:
         request.acknowledge()  # Celery only re-raises the error, which most pools ignore
     try:
@@ -336,15 +381,25 @@ def finish(request: Any, outcome: EndState) -> None:
             return
         assert request.raftmq.lifecycle is not None
         if message.has_begun:
-            request.raftmq.lifecycle.recent_runs.append((message.run_id, outcome))
-        else:  # the pool may have lost it before accepting it
+            run = message.run_id, outcome, request.id, message.delivery.end
+            request.raftmq.lifecycle.recent_runs.append(run)
+        if message.run_state.settlement is None:  # the pool lost it before accepting it
             report(message, Event.ACK)
+    if outcome is not EndState.SUCCESS and _hand_over_to_keep(request):
+        return
     is_removed = message.run_state.settlement in (None, Settlement.ACK)
     if is_stored(slot) or not is_removed or not (is_late or outcome is EndState.SUCCESS):
         report(message, Event.HANDLED)
     elif report(message, Event.WRITE_PENDING):
         on_overdue = partial(_ask_for_result, request) if is_late else None
         when_done(slot, partial(_on_write, request), on_overdue)
+
+
+def _hand_over_to_keep(request: Any) -> bool:
+    """Pass a failed task to the finalizer if its message must be kept. Return whether so."""
+    settlement = request.message.run_state.settlement
+    is_removed = request.acknowledged if settlement is None else settlement <= Settlement.DROP
+    return bool(is_removed and request.raftmq.lifecycle.finalizer.keep(request))
 
 
 def record_from_result(request: Any) -> None:
@@ -423,15 +478,3 @@ def release_unstarted(lifecycle: Lifecycle) -> None:
     for request in filter(is_unstarted, lifecycle.unstarted):
         if lifecycle.runs_in_process or request.message.run_state.phase is Phase.RECEIVED:
             give_back(request, Event.WITHDRAW)
-
-
-def _is_acknowledgment_sent(message: Any) -> bool:
-    """Wait until an early acknowledgment has been sent, so that a crash cannot repeat the task.
-
-    Returns False if the session has ended, in which case the message is requeued.
-    """
-    try:
-        message.client.io_thread().wait_until_sent()
-    except (RaftMQError, BrokerUnavailable):
-        return False
-    return True

@@ -71,6 +71,7 @@ class CrashCounter:
         """Create a counter. A `limit` of 0 disables counting."""
         self._limit = limit
         self._counted: WeakSet[Message] = WeakSet()  #: those with a provisional count
+        self._repeated: WeakSet[Message] = WeakSet()  #: those of them with an earlier crash
         self._suspect: ref[Message] | None = None  #: the last one that was admitted
 
     def admit(self, message: Message) -> Admission:
@@ -119,8 +120,16 @@ class CrashCounter:
             with _logging_errors(message):
                 counter = _add(message, 1 + UNREPORTED)
                 self._counted.add(message)
+                if counter % UNREPORTED > 1:
+                    self._repeated.add(message)
                 if counter >= 2 * UNREPORTED:
                     _record_lost_run(message)
+
+    def is_first_crash(self, message: Message) -> bool:
+        """Return whether a run that has crashed is known to be the message's first to do so."""
+        if message.delivery.message.count == 1:
+            return True
+        return message in self._counted and message not in self._repeated
 
     def confirm_crash(self, message: Message) -> None:
         """Confirm that a run crashed its process, before the task is requeued."""

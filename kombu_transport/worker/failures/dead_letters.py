@@ -19,7 +19,7 @@ from kombu.exceptions import KombuError, OperationalError
 
 from broker.task_model.links import SUMMARY
 from broker.wire.queues import DEATHS, FAILED_TASKS, Reason
-from kombu_transport.channel import Channel
+from kombu_transport.config.options import parse
 from kombu_transport.envelope import DEDUPLICATION_ID, DEDUPLICATION_WINDOW
 from kombu_transport.errors import LimitReached
 from kombu_transport.internals import LOST_TASK_RETRIES
@@ -39,9 +39,10 @@ task.
 """
 
 
-def keeps_failed(app: Any) -> bool:
-    """Return whether the application called `safe_defaults` with `keep_failed=True`."""
-    return bool(getattr(app, "raftmq_keeps_failed", False))
+def keeps_failed(app: Any, *, is_lost: bool = False) -> bool:
+    """Return whether `keep_failed` applies. As a transport option, it leaves out lost tasks."""
+    is_excluded = is_lost and parse(app.conf.broker_transport_options).keep_failed
+    return bool(getattr(app, "raftmq_keeps_failed", False)) and not is_excluded
 
 
 def retries_on_worker_lost(task: Any) -> bool:
@@ -62,31 +63,38 @@ def drops_on_failure(task: Any) -> bool:
     return bool(task.acks_late) and not getattr(task, option)
 
 
-def has_failed_permanently(task: Any, message: Any, error: BaseException) -> bool:
-    """Return whether an error is final, meaning that Celery will not run the task again."""
+def has_failed_permanently(request: Any, error: BaseException) -> bool:
+    """Return whether an error is final, meaning that the task will not run again."""
+    task = request.task
     if isinstance(error, TimeLimitExceeded):
         return not requeues_on_timeout(task)
     if not isinstance(error, WorkerLostError):
         return not isinstance(error, UNFINISHED)
     if retries_on_worker_lost(task):
         most = task.max_retries
-        return most is not None and (message.headers.get("retries") or 0) >= most
-    return not (task.acks_late and task.reject_on_worker_lost)
+        return most is not None and (request.message.headers.get("retries") or 0) >= most
+    return not is_requeued_if_lost(request)
 
 
-def keep(app: Any, message: Any) -> None:
+def is_requeued_if_lost(request: Any) -> bool:
+    """Return whether the message of a run whose process has died goes back to its queue."""
+    task = request.task
+    return bool(task.acks_late and task.reject_on_worker_lost) or request.raftmq.runs_again
+
+
+def keep(request: Any) -> None:
     """Publish a failed task's message as a dead letter. Errors are logged, not raised."""
     try:
-        publish_dead_letter(app, message)
+        publish_dead_letter(request)
     except (KombuError, AMQPError, OSError) as error:
-        task, id = message.headers.get("task"), message.headers.get("id")
-        logger.error(
-            "cannot dead-letter failed task %s[%s] to %s: %s", task, id, FAILED_TASKS, error
-        )
+        text = "cannot dead-letter failed task %s[%s] to %s: %s"
+        logger.error(text, request.name, request.id, FAILED_TASKS, error)
 
 
-def publish_dead_letter(app: Any, message: Any, reason: Reason = Reason.REJECTED) -> None:
-    headers = dead_letter_headers(message, reason)
+def publish_dead_letter(request: Any, reason: Reason = Reason.REJECTED) -> None:
+    app, message = request.app, request.message
+    headers = {name: value for name, value in message.headers.items() if name not in NOT_KEPT}
+    headers |= dead_letter_headers(message, reason.value, headers)
     try:
         _publish(app, message, headers)
     except OperationalError as error:
@@ -95,6 +103,7 @@ def publish_dead_letter(app: Any, message: Any, reason: Reason = Reason.REJECTED
         # The queue may be unable to track another ID, and a duplicate is better than a loss.
         del headers[DEDUPLICATION_ID]
         _publish(app, message, headers)
+    request.raftmq.is_kept = True
 
 
 def _publish(app: Any, message: Any, headers: dict[str, Any]) -> None:
@@ -118,16 +127,15 @@ def _publish(app: Any, message: Any, headers: dict[str, Any]) -> None:
         )
 
 
-def dead_letter_headers(message: Any, reason: Reason = Reason.REJECTED) -> dict[str, Any]:
-    """Build the headers of a dead letter. The retry count is reset for a later redrive."""
-    headers = {name: value for name, value in message.headers.items() if name not in NOT_KEPT}
+def dead_letter_headers(message: Any, reason: str, headers: dict[str, Any]) -> dict[str, Any]:
+    """Return the headers that a dead letter changes. The retry count is reset for a redrive."""
     info, queue = message.delivery_info, _queue_of(message)
     earlier = [each for each in headers.get(DEATHS) or () if isinstance(each, dict)]
     same = [each for each in earlier if each.get("queue") == queue]
     count = 1 + sum(each["count"] for each in same if isinstance(each.get("count"), int))
     death = {
         "count": count,
-        "reason": reason.value,
+        "reason": reason,
         "queue": queue,
         "time": int(time.time()),
         "exchange": info.get("exchange") or "",
@@ -136,7 +144,6 @@ def dead_letter_headers(message: Any, reason: Reason = Reason.REJECTED) -> dict[
     # The count alone can repeat, because Celery drops `x-death` from a retry.
     run = "{}.{}".format(*message.run_id) if isinstance(message, Message) else count
     return {
-        **headers,
         "retries": 0,
         "eta": None,
         "expires": None,
@@ -147,6 +154,5 @@ def dead_letter_headers(message: Any, reason: Reason = Reason.REJECTED) -> dict[
 
 def _queue_of(message: Any) -> str:
     """Return the name of the queue that a message was consumed from."""
-    info, channel = message.delivery_info, message.channel
-    queue = channel.queue_of(info["consumer_tag"]) if isinstance(channel, Channel) else ""
-    return queue or info.get("routing_key") or ""
+    queue = message.delivery.queue if isinstance(message, Message) else ""
+    return queue or message.delivery_info.get("routing_key") or ""

@@ -4,27 +4,41 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
 from billiard.exceptions import WorkerLostError
 from celery import states
-from celery.exceptions import Reject
+from celery.exceptions import ChordError, Reject
 from celery.worker import state as worker_state
 from kombu.exceptions import KombuError
 
-from broker.client import TaskFilter
-from broker.errors import InvalidArgument
-from broker.task_model.status import RETURNED_FIELD, RUN_FIELD, SLACK_MS, result_time_ms
+from broker.client import Delivery, TaskFilter
+from broker.errors import InvalidArgument, NotFound, Refused
+from broker.task_model.status import (
+    CALL_FIELD,
+    RETURNED_FIELD,
+    RUN_FIELD,
+    SLACK_MS,
+    UNSENT_FIELD,
+    result_time_ms,
+)
 from broker.task_model.workflows import parse_links, parse_signature
-from broker.wire.queues import DEAD_LETTER, DEATHS, Ending, removal_reason
+from broker.wire.queues import DEAD_LETTER, DEATHS, Ending, MessageView, removal_reason
 from broker.wire.task_ends import EndState
 from kombu_transport.message import Message
 from kombu_transport.publishing.broker_requests import is_live, live_messages
+from kombu_transport.publishing.steps import NOTE_S
 from kombu_transport.reconnection import waiting_until_stopping
 from kombu_transport.worker.canvas.django_chords import reading_primary
 from kombu_transport.worker.failures.dead_letters import drops_on_failure, retries_on_worker_lost
 from kombu_transport.worker.finalizing.callback_context import exception_info
+from kombu_transport.worker.finalizing.sent_steps import (
+    RETURNED,
+    has_run_after,
+    outcome_from_next_step,
+)
 from kombu_transport.worker.monitoring.report import active_requests, reports_run
 from kombu_transport.worker.outcome import claims
 from kombu_transport.worker.outcome.decision import Decision, T
@@ -41,7 +55,7 @@ from kombu_transport.worker.outcome.facts import (
 from kombu_transport.worker.outcome.unsent_steps import abilities_of, needs_value
 from kombu_transport.worker.recording.records import outcome_of_result
 from kombu_transport.worker.settlement import adopt_redelivery
-from kombu_transport.worker.step_keys import REDRIVEN_PROPERTY
+from kombu_transport.worker.step_keys import REDRIVEN_PROPERTY, continued_call, is_call_of
 
 logger = logging.getLogger("kombu_transport.worker.evidence")  # its released name
 
@@ -65,6 +79,7 @@ def facts_of(
         may_retry=_retries_if_lost(request),
         is_recorded=bool(message.delivery.end),
         deliveries=message.delivery.count,
+        is_failure_stored=request.raftmq.is_failure_stored,
         is_marked=bool(message.ending),
         is_dead_letter=message.delivery.message.detail == DEAD_LETTER,
         is_revoked=request.id in worker_state.revoked,
@@ -134,17 +149,9 @@ class Evidence:
                 error = task.backend.exception_to_python(
                     claims.claimed_value(task.app, claim.value)
                 )
-        end = outcome_of_result(task, {"status": states.FAILURE, "result": error})
-        is_expected = end is EndState.EXPECTED
-        return TaskOutcome(
-            states.FAILURE,
-            error,
-            end if is_expected else EndState.FAILURE,
-            error,
-            Signal.FAILURE,
-            dead_letter=DeadLetter.NEVER if is_expected else DeadLetter.WITH_KEEP_FAILED,
-            is_dropped=isinstance(error, Reject) or drops_on_failure(task),
-        )
+                if isinstance(error, WorkerLostError):  # claimed for a pool process that had died
+                    return _failure(task, error)._replace(end=EndState.LOST)
+        return _failure(task, error)
 
     # --- the result backend ---------------------------------------------------------------
 
@@ -152,15 +159,33 @@ class Evidence:
         meta = self._read(self._request.id) if self._request.store_errors else None
         if meta is None or meta["status"] == states.PENDING:
             return Stored()
-        return Stored(self._outcome_of(meta), origin_of(meta, self._message))
+        outcome, origin = self._outcome_of(meta), origin_of(meta, self._request)
+        if origin is Origin.OWN and outcome.state == states.FAILURE:
+            failure = _failure(self._request.task, outcome.result)
+            outcome = failure._replace(end=outcome.end, traceback=outcome.traceback)
+        return Stored(outcome, origin, is_call_of(self._request._context, meta.get(CALL_FIELD)))
 
     def next_step_state(self) -> str:
         """Return the state of the chain's next task, which is `RECEIVED` while it is queued."""
         steps, _ = parse_links({"chain": self._request._context.chain})
         if not (steps and (next_id := parse_signature(steps[0]).options.get("task_id"))):
             return str(states.PENDING)
-        is_queued = live_messages(self._message.client, next_id)
-        return str(states.RECEIVED if is_queued else self._read(next_id)["status"])
+        # The task that this chain has replaced can be unsettled, and has the last step's ID.
+        if any(
+            self._is_newer(other) or other.headers.get("parent_id") == self._request.id
+            for other in self._other_messages(next_id)
+        ):
+            return str(states.RECEIVED)
+        if (state := str((meta := self._read(next_id))["status"])) == states.PENDING:
+            return state
+        # The state can be that of an earlier call, or of the task that this chain has replaced.
+        if state not in states.READY_STATES or origin_of(meta, self._request) is Origin.NONE:
+            with suppress(Refused):  # the worker's role may not allow this read
+                return state if has_run_after(self._request, next_id) else str(states.PENDING)
+        return state
+
+    def outcome_from_next_step(self) -> TaskOutcome | None:
+        return outcome_from_next_step(self._request)
 
     def _read(self, task_id: str) -> dict[str, Any]:
         if abilities_of(backend := self._request.task.backend).is_readable:
@@ -177,9 +202,58 @@ class Evidence:
     # --- the broker and its workers -------------------------------------------------------
 
     def has_other_message(self) -> bool:
-        delivery = self._message.delivery
-        found = live_messages(self._message.client, self._request.id)
-        return any((each.queue, each.id) != (delivery.queue, delivery.message.id) for each in found)
+        """Return whether the task has a newer message. That of an earlier try may be unsettled."""
+        queue = self._message.delivery.queue
+        return any(
+            self._is_newer(other) or (other.queue != queue and self._is_retry(other))
+            for other in self._other_messages(self._request.id)
+            if self._is_own_call(other) is not False
+        )
+
+    def has_queued_continuation(self) -> bool:
+        """Return whether the broker has a retry or replacement that continues this message."""
+        with suppress(Refused):  # the worker's role may not allow this read
+            return any(
+                self._is_own_call(other) and _position(other) > _position(self._message)
+                for other in self._other_messages(self._request.id)
+            )
+        return False
+
+    def _other_messages(self, task_id: str) -> Iterator[MessageView]:
+        client, own = self._message.client, self._message.delivery
+        for place in live_messages(client, task_id):
+            if (place.queue, place.id) != (own.queue, own.message.id):
+                with suppress(NotFound):
+                    if other := client.message(place.queue, place.id, preview=0):
+                        yield other
+
+    def _is_newer(self, other: MessageView) -> bool:
+        """Across queues, this can be wrong, because the shards' clocks can differ."""
+        own: Delivery = self._message.delivery
+        if other.queue == own.queue:
+            return other.id > own.message.id
+        return other.published_ms > own.message.sent_ms
+
+    def _is_retry(self, other: MessageView) -> bool:
+        retries: int = self._request._context.retries or 0
+        return bool(other.headers.get("retries") == retries + 1)
+
+    def _is_own_call(self, other: MessageView) -> bool | None:
+        """Return whether a message continues this one's call, or None if it continues none."""
+        call = continued_call(other.properties, self._request.id)
+        return None if call is None else is_call_of(self._request._context, call)
+
+    def has_retry_run(self) -> bool:
+        """Return whether the run has sent a retry, which is in flight or else in the history."""
+        client, sent_ms = self._message.client, self._message.delivery.message.sent_ms
+        retries = (self._request._context.retries or 0) + 1
+        if self.has_queued_continuation():
+            return True
+        wanted = TaskFilter(task_id=self._request.id, since_ms=sent_ms)
+        with suppress(Refused):  # the worker's role may not allow this read
+            runs = client.tasks.runs(wanted)
+            return any(each.retries == retries and (each.sent_ms or 0) > sent_ms for each in runs)
+        return False
 
     def is_redriven(self) -> bool:
         found = live_messages(self._message.client, self._request.id)
@@ -196,7 +270,7 @@ class Evidence:
 
     def recent_end(self) -> EndState | None:
         recent = tuple(self._message.lifecycle.recent_runs)
-        return next((end for run_id, end in recent if run_id == self._message.run_id), None)
+        return next((end for run_id, end, *_ in recent if run_id == self._message.run_id), None)
 
     def runs_elsewhere(self) -> bool:
         sessions = (each for each in self._message.client.inspect("sessions") if each["connected"])
@@ -247,27 +321,62 @@ class Evidence:
         return first, "merged"
 
 
+def _position(message: Message | MessageView) -> tuple[int, int]:
+    """Return a key that orders the messages of one call, without comparing the shards' clocks."""
+    return message.headers.get("replaced_task_nesting") or 0, message.headers.get("retries") or 0
+
+
+def _failure(task: Any, error: Any) -> TaskOutcome:
+    end = outcome_of_result(task, {"status": states.FAILURE, "result": error})
+    is_expected = end is EndState.EXPECTED
+    return TaskOutcome(
+        states.FAILURE,
+        error,
+        end if is_expected else EndState.FAILURE,
+        error,
+        Signal.FAILURE,
+        dead_letter=DeadLetter.NEVER if is_expected else DeadLetter.WITH_KEEP_FAILED,
+        is_dropped=isinstance(error, Reject) or drops_on_failure(task),
+    )
+
+
 def _claimed_success(end: EndState, value: Any) -> TaskOutcome:
     if end is not EndState.SUCCESS:  # the value is a retry or a replacement
         return TaskOutcome(states.PENDING, value, end)
-    note = "its process was lost after the task had returned"
-    return TaskOutcome(states.SUCCESS, value, end, note, Signal.SUCCESS)
+    return TaskOutcome(states.SUCCESS, value, end, RETURNED, Signal.SUCCESS)
 
 
-def origin_of(meta: dict[str, Any], message: Message) -> Origin:
+def origin_of(meta: dict[str, Any], request: Any) -> Origin:
     """Return which message has stored a result. Other backends only tell when that happened."""
-    envelope = message.delivery.message
+    message, envelope = request.message, request.message.delivery.message
     if run := meta.get(RUN_FIELD):
         retries = message.headers.get("retries") or 0  # other shards use the same message IDs
         if run[1:3] == [envelope.id, retries] and abs(run[0] - envelope.sent_ms) < SLACK_MS:
-            is_early = meta["status"] == states.SUCCESS and RETURNED_FIELD not in meta
-            is_doubtful = is_early or REDRIVEN_PROPERTY in message.properties
-            return Origin.LIKELY_OWN if is_doubtful else Origin.OWN
+            return Origin.LIKELY_OWN if _is_doubtful(meta, message) else Origin.OWN
         if run[0] <= envelope.sent_ms:
             return Origin.NONE
-        return Origin.OWN_RETRY if run[2] > retries else Origin.LATER
+        if (call := meta.get(CALL_FIELD)) is None:  # a new call, or a worker of 0.5.0
+            return Origin.OWN_RETRY if run[2] > retries else Origin.LATER
+        has_moved_on = run[2] > retries or meta["status"] == states.SUCCESS
+        is_own = has_moved_on and is_call_of(request._context, call)
+        return Origin.OWN_RETRY if is_own else Origin.LATER
+    if meta.get(UNSENT_FIELD) or isinstance(meta.get("result"), ChordError):
+        return Origin.NONE  # another task's failure has stored it, and a repair has sent this one
     if (stored_ms := result_time_ms(meta, time.time())) is not None and envelope.sent_ms:
-        is_own = stored_ms + SLACK_MS >= envelope.sent_ms
+        started_s = request.time_start if envelope.count == 1 else None
+        is_own = stored_ms + SLACK_MS >= (started_s * 1000 if started_s else envelope.sent_ms)
     else:  # only a redriven dead letter is known to have an earlier failure
         is_own = meta["status"] not in states.PROPAGATE_STATES or DEATHS not in message.headers
     return Origin.LIKELY_OWN if is_own else Origin.NONE
+
+
+def _is_doubtful(meta: dict[str, Any], message: Message) -> bool:
+    """Return whether a state may be from the task's own code, or from an earlier call."""
+    call = message.properties.get(REDRIVEN_PROPERTY, True)
+    if meta["status"] not in (states.SUCCESS, states.FAILURE):
+        return call is not True
+    if meta["status"] == states.FAILURE:  # it can outlast the note that its message was parked
+        now = time.time()
+        if (result_time_ms(meta, now) or 0) < (now - NOTE_S / 2) * 1000:
+            return True
+    return bool(meta.get(RETURNED_FIELD) != call)

@@ -17,12 +17,13 @@ from celery import states
 from broker.task_model.original_task import ORIGINAL
 from broker.task_model.status import RUN_FIELD, SLACK_MS, result_time_ms
 from kombu_transport.message import RUN_PROPERTY
+from kombu_transport.runtime.thread_parents import HAS_ENDED
 from kombu_transport.worker.failures.dead_letters import requeues_on_timeout
 from kombu_transport.worker.finalizing.original_results import store_for_original
 from kombu_transport.worker.outcome.unsent_steps import abilities_of
 from kombu_transport.worker.recording.extended_results import omitting_unserializable_arguments
 from kombu_transport.worker.recording.stored_failures import note_stored_state
-from kombu_transport.worker.step_keys import BEGAN, REDRIVEN_PROPERTY, has_message
+from kombu_transport.worker.step_keys import BEGAN, HAS_FAILED, REDRIVEN_PROPERTY, has_message
 
 _HAS_STORED: Final = "raftmq_has_stored"  #: the run itself has stored a final state
 
@@ -39,6 +40,9 @@ def keeping_later_outcome(store_result: Callable[..., Any], root: object) -> Cal
         if has_message(context) and context.id == task_id:
             if state in states.READY_STATES and not _is_provisional(self, context, result):
                 setattr(context, _HAS_STORED, True)
+                is_running = hasattr(context, BEGAN) and not hasattr(context, HAS_ENDED)
+                if state == states.FAILURE and not is_running:
+                    setattr(context, HAS_FAILED, True)
             elif not hasattr(context, _HAS_STORED) and _is_outdated(self, context, state):
                 return result
             if hasattr(context, ORIGINAL) and state == states.SUCCESS:

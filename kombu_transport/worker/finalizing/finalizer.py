@@ -24,12 +24,14 @@ from celery.exceptions import TimeLimitExceeded
 
 from broker.wire.queues import REMOVED, removal_reason
 from broker.wire.task_ends import EndState
-from kombu_transport.runtime.run_states import Event
+from kombu_transport.runtime.run_states import Event, Settlement
 from kombu_transport.runtime.thread_state import as_current_task
-from kombu_transport.worker.delayed_calls import DelayedCalls
+from kombu_transport.worker.delayed_calls import DelayedCalls, retry_delay_s
 from kombu_transport.worker.deploys.checkpoints import discard_checkpoint
+from kombu_transport.worker.failures.kept_tasks import Keeping, keeping_of
 from kombu_transport.worker.finalizing.callback_context import task_context
 from kombu_transport.worker.finalizing.evidence import Evidence, facts_of
+from kombu_transport.worker.finalizing.keeper import Keeper
 from kombu_transport.worker.finalizing.offloading import Offloader
 from kombu_transport.worker.finalizing.plans import Execution, is_hopeless, logging_errors
 from kombu_transport.worker.finalizing.reasons import FinalizeReason
@@ -55,8 +57,6 @@ from kombu_transport.worker.settlement import report
 
 logger = logging.getLogger("kombu_transport.worker.finalizer")  # its released name
 
-RETRY_DELAYS_S: Final = (0.1, 1.0, 5.0)
-"""Retry delays in seconds. The last value is used for all further attempts."""
 GIVE_UP_S: Final = 600
 """Seconds after which the worker gives up on a removed task whose own data causes an error.
 
@@ -87,6 +87,7 @@ class Finalizer:
 
     def __init__(self) -> None:
         self._retries = DelayedCalls("raftmq-finalizer")
+        self._keeper = Keeper()
         self._releases = DelayedCalls("raftmq-releases")
         self._removals = Offloader("raftmq-removals", REMOVAL_THREADS)
 
@@ -112,6 +113,13 @@ class Finalizer:
         is_revocation = reason.value.state == states.REVOKED
         if report(request.message, Event.REVOKE if is_revocation else Event.FINALIZE):
             self._begin(request, reason, error, discard, explanation)
+
+    def keep(self, request: Any) -> bool:
+        """Take over a task whose failure Celery has reported, if its message must be kept."""
+        if (keeping := keeping_of(request)) is None or not report(request.message, Event.FINALIZE):
+            return False
+        self._keeper.keep(request, keeping, partial(report, request.message, Event.FINALIZED))
+        return True
 
     def _begin(
         self,
@@ -179,7 +187,11 @@ class Finalizer:
             execution.announce()
         if job.reason is FinalizeReason.EXPIRED or execution.plan.outcome.state == states.SUCCESS:
             discard_checkpoint(request)
-        self._settle(job, execution.plan)
+        settle = partial(self._settle, job, execution.plan)
+        if (keeping := _keeping_after(job, execution.plan)) is None:
+            settle()
+        else:
+            self._keeper.keep(request, keeping, settle)
 
     def _try_again(self, job: _Job, error: Exception) -> bool:
         """Handle an error, and return False if the task is finalized without the failed step."""
@@ -201,7 +213,7 @@ class Finalizer:
         log = logger.info if is_claimed else logger.exception
         log("Cannot finalize task %s[%s] yet: %s", request.name, request.id, error)
         job.failures += 1
-        self._defer(RETRY_DELAYS_S[min(job.failures, len(RETRY_DELAYS_S)) - 1], job)
+        self._defer(retry_delay_s(job.failures), job)
         return True
 
     def _settle(self, job: _Job, plan: Plan) -> None:
@@ -213,8 +225,8 @@ class Finalizer:
         with logging_errors(request):
             if plan.settle is Settle.REQUEUE:
                 report(message, Event.REQUEUE)
-            elif plan.outcome.is_dropped and request.task.acks_late:
-                report(message, Event.DROP)
+            elif plan.outcome.is_dropped:
+                report(message, Event.DROP if request.task.acks_late else Event.DEAD_LETTER)
                 request.send_event("task-rejected", requeue=False)
             elif plan.settle is Settle.REMOVE and job.discard is not None:
                 job.discard()
@@ -227,6 +239,16 @@ def _decide(job: _Job) -> Execution:
     evidence = Evidence(request, job.outcome.result)
     plan = evidence.answer(decision.decide(facts))
     return Execution(request, job.reason, plan, evidence.winner)
+
+
+def _keeping_after(job: _Job, plan: Plan) -> Keeping | None:
+    message = job.request.message
+    is_requeued = (message.run_state.settlement or Settlement.ACK) > Settlement.DROP
+    if plan.settle is not Settle.REMOVE or is_requeued:
+        return None
+    if job.reason is FinalizeReason.DELIVERY_LIMIT:  # the broker keeps it
+        return None
+    return keeping_of(job.request, may_be_lost=job.reason.value.is_loss)
 
 
 def _may_store_in_advance(job: _Job) -> bool:

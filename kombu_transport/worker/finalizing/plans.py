@@ -11,13 +11,16 @@ from typing import Any, Final
 from celery import signals, signature, states
 from celery.utils.saferepr import saferepr
 
-from broker.wire.queues import REMOVED, Reason
+from broker.wire.queues import REMOVED
 from broker.wire.task_ends import EndState
 from kombu_transport.errors import is_access_refused, is_permanent
 from kombu_transport.message import HAS_RETURNED
 from kombu_transport.publishing.steps import Steps
 from kombu_transport.worker.canvas.follow_ups import send_follow_up, send_successors
+from kombu_transport.worker.canvas.late_parts import LostRun, repair_chords
 from kombu_transport.worker.failures.dead_letters import keep, keeps_failed, publish_dead_letter
+from kombu_transport.worker.failures.kept_tasks import note_kept
+from kombu_transport.worker.failures.late_successes import repair_later
 from kombu_transport.worker.finalizing.callback_context import exception_info
 from kombu_transport.worker.finalizing.reasons import FinalizeReason
 from kombu_transport.worker.outcome import claims
@@ -53,8 +56,9 @@ class Execution:
         if outcome.end is not None and request.message.ending < REMOVED:  # else the broker does
             name = type(outcome.result).__name__ if self._reason is FinalizeReason.UNKNOWN else ""
             record_run(request, outcome.end, error=outcome.note, error_name=name)
-        if outcome.dead_letter is DeadLetter.WITH_KEEP_FAILED and keeps_failed(request.app):
-            keep(request.app, request.message)
+        is_wanted = keeps_failed(request.app, is_lost=outcome.end is EndState.LOST)
+        if outcome.dead_letter is DeadLetter.WITH_KEEP_FAILED and is_wanted:
+            keep(request)
         if PlanStep.CALL_ERRBACKS in self.plan.steps and request._context.errbacks:
             with logging_errors(request):
                 self._backend._call_task_errbacks(
@@ -75,12 +79,14 @@ class Execution:
         return context
 
     def _release_claim(self) -> None:
-        claims.release(self._request)
+        claims.release(self._request, may_be_replaced=self._claim is not None)
 
     def _dead_letter(self) -> None:
         request, rule = self._request, self._reason.value
         try:
-            publish_dead_letter(request.app, request.message, Reason.DELIVERY_LIMIT)
+            publish_dead_letter(request, rule.death)
+            if self._outcome.end is EndState.LOST:
+                note_kept(request.message)
         except Exception as error:
             if not is_hopeless(error):
                 raise
@@ -105,6 +111,7 @@ class Execution:
             stores = not request.ignore_result
             self._backend.mark_as_done(request.id, outcome.result, context, store_result=stores)
             return
+        request.raftmq.is_failure_stored = True
         self._backend.mark_as_failure(
             request.id,
             outcome.result,
@@ -125,6 +132,16 @@ class Execution:
     def _count(self) -> None:
         outcome = self._outcome
         count_in_chord(self._backend, self._request._context, outcome.state, outcome.result)
+
+    def _repair_chords(self) -> None:
+        envelope = self._request.message.delivery.message
+        run = LostRun(self._backend, self._request._context, envelope.id, envelope.sent_ms)
+        # An invalid signature or a custom state must not keep the task from being finalized.
+        try:
+            if not repair_chords(run):
+                repair_later(run)
+        except (AttributeError, LookupError, TypeError, ValueError, RecursionError) as error:
+            logger.warning("Cannot repair the chords of task %s: %r", self._request.id, error)
 
     def _fail_rest(self) -> None:
         outcome = self._outcome

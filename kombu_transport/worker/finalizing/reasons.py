@@ -10,7 +10,7 @@ from billiard.exceptions import WorkerLostError
 from celery import states
 from celery.exceptions import BackendStoreError, TaskRevokedError
 
-from broker.wire.queues import Ending
+from broker.wire.queues import Ending, Reason
 from broker.wire.task_ends import WORKER_LOST_TEXT, EndState
 from kombu_transport.worker.outcome.facts import DeadLetter, DecisionCause, Signal
 
@@ -25,6 +25,8 @@ class Rule(NamedTuple):
     calls_errbacks: bool = True
     ending: Ending | None = None  #: the value with which the broker marks such a task's delivery
     dead_letter: DeadLetter = DeadLetter.NEVER
+    death: Reason = Reason.REJECTED  #: the reason in that dead letter
+    is_loss: bool = True  #: if its run is recorded as lost, the task is kept in `celery.lost`
 
 
 _lost = partial(Rule, cause=DecisionCause.RUN_LOST, error=WorkerLostError, end=EndState.LOST)
@@ -55,11 +57,15 @@ class FinalizeReason(Enum):
         "The task crashed its process or worker, or called sys.exit(), as often as crash_limit "
         "allows.",
         dead_letter=DeadLetter.ALWAYS,
+        death=Reason.DELIVERY_LIMIT,
     )
     RESULT_LOST = _lost("The task has run, but its process died before the result was stored.")
     REDELIVERED = _lost("an earlier run has ended", cause=DecisionCause.REDELIVERED)
     INCOMPLETE = _lost(
-        "its successors cannot be sent", cause=DecisionCause.CERTAIN, calls_errbacks=False
+        "its successors cannot be sent",
+        cause=DecisionCause.CERTAIN,
+        calls_errbacks=False,
+        is_loss=False,
     )
     UNSTORED = Rule("not stored", DecisionCause.UNSTORED, end=None)
     TRACER_ERROR = Rule("not stored", DecisionCause.TRACER_ERROR, end=None)

@@ -242,7 +242,8 @@ def worker_info(consumer: Any) -> dict[str, Any]:
 def pool_size(pool: Any) -> int:
     """Return a pool's concurrency. In Celery 5.5, gevent's `num_processes` counts busy slots."""
     greenlets = getattr(getattr(pool, "_pool", None), "size", None)
-    return greenlets or getattr(pool, "num_processes", None) or 1
+    size = greenlets or getattr(pool, "num_processes", None) or 1
+    return size if isinstance(size, int) else pool.limit or 1  # a custom pool's may be anything
 
 
 def _rate_limited(consumer: Any) -> int:

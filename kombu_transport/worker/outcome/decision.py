@@ -19,6 +19,8 @@ from celery.exceptions import TaskRevokedError
 
 from broker.wire.task_ends import EndState
 from kombu_transport.worker.outcome.facts import (
+    CONTINUED,
+    VALUE_LOST,
     Claim,
     DeadLetter,
     DecisionCause,
@@ -49,8 +51,10 @@ def decide(facts: Facts) -> Decision[Plan]:
     match facts.cause:
         case DecisionCause.CERTAIN:
             return fail(facts)
-        case DecisionCause.REDELIVERED | DecisionCause.WORKER_LOST | DecisionCause.RUN_LOST:
+        case DecisionCause.REDELIVERED | DecisionCause.RUN_LOST:
             return (yield from _recover(facts))
+        case DecisionCause.WORKER_LOST:
+            return _with_repair(facts, (yield from _recover(facts)))
         case DecisionCause.TRACER_ERROR | DecisionCause.UNSTORED | DecisionCause.REJECTED_SUCCESS:
             return (yield from _fail_after_error(facts))
         case DecisionCause.REMOVED:
@@ -63,7 +67,7 @@ def has_ended(facts: Facts) -> Decision[bool]:
     """Return whether a redelivered task is finalized instead of running again."""
     if (claim := (yield from _read_claim(facts))) is not None and not claim.needs_run:
         return True
-    return facts.backend.names_runs and (yield Read.RESULT).proves_success
+    return facts.backend.names_runs and (yield Read.RESULT).proves_end
 
 
 def has_ended_before_kill(facts: Facts, *, is_final: bool, is_retried: bool) -> Decision[bool]:
@@ -72,10 +76,19 @@ def has_ended_before_kill(facts: Facts, *, is_final: bool, is_retried: bool) -> 
         claim = yield Read.CLAIM_FAILURE if is_final else Read.CLAIM_LOSS
         if claim is not None:
             return not (claim.needs_run and is_retried)
-    if not (facts.backend.names_runs or (facts.is_part and facts.backend.can_recount)):
-        return False
+    elif (yield Read.OUTCOME_FROM_NEXT_STEP) is not None or (yield from _read_replacement(facts)):
+        return True
     stored: Stored = yield Read.RESULT
-    return stored.proves_success or (facts.is_part and stored.own_state == states.SUCCESS)
+    if stored.own_state == states.RETRY:
+        if (yield Read.HAS_OTHER_MESSAGE):
+            return True
+        stored = yield Read.RESULT  # the retry may have finished in the meantime
+    is_superseded = stored.origin is Origin.LATER and stored.outcome.state in states.READY_STATES
+    if stored.proves_end or is_superseded or (yield from _has_retried(stored)):
+        return True
+    # Other backends cannot prove a success, but they do not replace one with a failure either.
+    is_final_success = facts.backend.can_recount if facts.is_part else not facts.backend.names_runs
+    return is_final_success and stored.own_state == states.SUCCESS
 
 
 def fail(facts: Facts, store: PlanStep = PlanStep.STORE) -> Plan:
@@ -97,6 +110,24 @@ def _read_claim(facts: Facts) -> Decision[Claim | None]:
     return None if claim is None or claim.is_lost else claim
 
 
+def _read_replacement(facts: Facts) -> Decision[Claim | None]:
+    """Return the claim of an unguarded run that was replacing itself. See `noting_replacement`."""
+    if facts.is_guarded or facts.cause is DecisionCause.REDELIVERED:
+        return None
+    claim: Claim | None = yield Read.CLAIM
+    return claim if claim is not None and claim.is_success and not claim.needs_run else None
+
+
+def _has_retried(stored: Stored) -> Decision[bool]:
+    """Return whether the message has sent a retry or, in an earlier run, a replacement.
+
+    The state does not show that if the retry has replaced itself, or if `RETRY` was not stored.
+    """
+    if stored.own_state == states.RETRY or (stored.origin is Origin.LATER and stored.is_same_call):
+        return bool((yield Read.HAS_RETRY_RUN))
+    return stored.origin is Origin.OWN_RETRY or bool((yield Read.HAS_QUEUED_CONTINUATION))
+
+
 # --- runs that have not reported their outcome --------------------------------------------
 
 
@@ -108,7 +139,7 @@ def _recover(facts: Facts) -> Decision[Plan]:
             return Plan(settle=Settle.ADOPTED)
         if (end := (yield Read.RECENT_END)) is not None:
             return _only_record(end, "" if end is EndState.SUCCESS else SEE_RESULT)
-    claim = yield from _read_claim(facts)
+    claim = (yield from _read_claim(facts)) or (yield from _read_replacement(facts))
     if (claim is None or claim.needs_run) and (plan := (yield from _follow_result(facts))):
         return plan
     if may_be_running and (yield Read.RUNS_ELSEWHERE):
@@ -119,9 +150,23 @@ def _recover(facts: Facts) -> Decision[Plan]:
         claim = yield Read.CLAIM_LOSS
     if claim is not None:
         return (yield from _follow_claim(facts, claim))
+    if not facts.is_guarded and (sent := (yield Read.OUTCOME_FROM_NEXT_STEP)) is not None:
+        return Plan(sent, (PlanStep.STORE_ALONE, PlanStep.ANNOUNCE))
     if may_be_running and facts.may_retry and (yield Read.SEND_RETRY):
         return Plan()
     return fail(facts)
+
+
+def _with_repair(facts: Facts, plan: Plan) -> Plan:
+    """Undo an interrupted finalization if the cut-off run has continued since.
+
+    A needless repair would outlast its chord, so the first finalization makes none.
+    """
+    is_repeated = facts.is_failure_stored or facts.deliveries > 2
+    has_continued = plan.outcome.end in CONTINUED or plan.outcome.state == states.SUCCESS
+    if is_repeated and has_continued and facts.has_links:
+        return plan._replace(steps=(*plan.steps, PlanStep.REPAIR_CHORDS))
+    return plan
 
 
 def _follow_result(facts: Facts) -> Decision[Plan | None]:
@@ -132,7 +177,7 @@ def _follow_result(facts: Facts) -> Decision[Plan | None]:
         stored = yield Read.RESULT  # the retry may have finished in the meantime
     if stored.own_state in states.READY_STATES:
         return (yield from _complete_stored(facts, stored.outcome))
-    if stored.outcome.state in states.READY_STATES and stored.origin is Origin.OWN_RETRY:
+    if (yield from _has_retried(stored)):
         return _only_record(EndState.RETRY, SEE_RESULT)
     if stored.outcome.state in states.READY_STATES and stored.origin is Origin.LATER:
         return _only_record(EndState.LOST, facts.outcome.result)
@@ -150,7 +195,7 @@ def _complete_stored(facts: Facts, outcome: TaskOutcome) -> Decision[Plan]:
     rest = () if has_moved_on else (PlanStep.FAIL_REST,)
     is_due = outcome.state == states.FAILURE and facts.cause is not DecisionCause.TRACER_ERROR
     errbacks = _errbacks(facts) if is_due else ()
-    return Plan(outcome._replace(note=SEE_RESULT), (*count, *rest, *errbacks))
+    return Plan(outcome._replace(note=outcome.note or SEE_RESULT), (*count, *rest, *errbacks))
 
 
 def _follow_claim(facts: Facts, claim: Claim) -> Decision[Plan]:
@@ -159,7 +204,7 @@ def _follow_claim(facts: Facts, claim: Claim) -> Decision[Plan]:
         return (yield from _complete_stored(facts, stored.outcome))
     outcome: TaskOutcome | None = yield Read.CLAIMED_OUTCOME
     if outcome is None:
-        error = WorkerLostError("The task succeeded, but its return value was lost.")
+        error = WorkerLostError(VALUE_LOST)
         lost = TaskOutcome(states.FAILURE, error, EndState.LOST, error, Signal.FAILURE)
         lost = lost._replace(dead_letter=facts.outcome.dead_letter)
         return fail(facts._replace(outcome=lost, calls_errbacks=False))

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from celery import states
 
 from broker.wire.task_ends import EndState
+
+VALUE_LOST: Final = "The task succeeded, but its return value was lost."
+CONTINUED: Final = (EndState.SUCCESS, EndState.RETRY, EndState.IGNORED)
+"""The ends of a run after which its workflow continues."""
 
 
 class Abilities(NamedTuple):
@@ -99,7 +103,7 @@ class Origin(Enum):
     LIKELY_OWN = auto()  #: by its time, or stored by the task's own code
     OWN = auto()
     LATER = auto()
-    OWN_RETRY = auto()  #: a later message with a higher retry count
+    OWN_RETRY = auto()  #: a later message of its call that has retried more often, or succeeded
 
 
 class Stored(NamedTuple):
@@ -107,6 +111,7 @@ class Stored(NamedTuple):
 
     outcome: TaskOutcome = TaskOutcome(states.PENDING)
     origin: Origin = Origin.NONE
+    is_same_call: bool = False  #: it is from a retry or replacement in this message's call
 
     @property
     def own_state(self) -> str:
@@ -117,6 +122,11 @@ class Stored(NamedTuple):
     def proves_success(self) -> bool:
         """Whether this message has run and sent its successors, which Celery does first."""
         return self.origin is Origin.OWN and self.outcome.state == states.SUCCESS
+
+    @property
+    def proves_end(self) -> bool:
+        """Whether this message has succeeded or failed permanently, so that it must not run."""
+        return self.origin is Origin.OWN and self.outcome.state in (states.SUCCESS, states.FAILURE)
 
 
 class Facts(NamedTuple):
@@ -133,6 +143,7 @@ class Facts(NamedTuple):
     may_retry: bool = False  #: Celery's `retry_on_worker_lost` applies
     is_recorded: bool = False  #: the delivery already carries a record of the run
     deliveries: int = 1
+    is_failure_stored: bool = False  #: perhaps, by this worker's interrupted finalization
     is_marked: bool = False  #: the broker has delivered it only to be finalized
     is_dead_letter: bool = False
     is_revoked: bool = False
@@ -147,8 +158,11 @@ class Read(Enum):
     CLAIMED_OUTCOME = auto()
     RESULT = auto()
     HAS_OTHER_MESSAGE = auto()
+    HAS_QUEUED_CONTINUATION = auto()
+    HAS_RETRY_RUN = auto()
     IS_REDRIVEN = auto()
     NEXT_STEP_STATE = auto()
+    OUTCOME_FROM_NEXT_STEP = auto()
     RECENT_END = auto()
     RUNS_ELSEWHERE = auto()
     FIRST_CALL_RESULT = auto()
@@ -171,6 +185,7 @@ class PlanStep(Enum):
     STORE = auto()  #: the task's state, its part of a chord, and a failure for its chain
     STORE_ALONE = auto()  #: the same, but the chain has moved on
     COUNT = auto()  #: only its part of a chord
+    REPAIR_CHORDS = auto()  #: those that have counted it as lost
     FAIL_REST = auto()  #: only the failure for its chain
     # These run the application's code, so a worker does not repeat them after an error.
     CALL_ERRBACKS = auto()

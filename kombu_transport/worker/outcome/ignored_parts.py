@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from broker.errors import PreconditionFailed
+from broker.client import Client
 from broker.task_model.workflows import tasks_of_chain
 from broker.wire.task_ends import REPLACED_TEXT
 from kombu_transport.publishing.broker_requests import live_messages, with_broker
@@ -25,15 +24,20 @@ def note_if_part(task: Any, context: Any, error: BaseException) -> None:
     if not (chords := _parts_by_chord(context)) or not hasattr(task.backend, "note_ignored"):
         return
     try:
-        places = with_broker(task.app, partial(live_messages, task_id=context.id)) or ()
-        if len(places) > 1 or any(each.state != "checked_out" for each in places):
-            return  # it has sent itself again
-        with suppress(PreconditionFailed):  # until the upgrade is finalized
+        if cluster := with_broker(task.app, partial(_cluster_unless_resent, task_id=context.id)):
             for group, (body, parts) in chords.items():
-                task.backend.note_ignored(group, body, str(context.id), parts)
+                task.backend.note_ignored(group, body, str(context.id), parts, cluster)
     except Exception as problem:  # noqa: BLE001  it must not replace the task's outcome
         text = "Task %s[%s] was ignored, but its chord will not call its errbacks: %s"
         logger.warning(text, task.name, context.id, problem)
+
+
+def _cluster_unless_resent(client: Client, task_id: str) -> str:
+    """Return the cluster's ID, or "" if the task has sent itself again or the node is too old."""
+    places = live_messages(client, task_id)
+    if len(places) > 1 or any(each.state != "checked_out" for each in places):
+        return ""
+    return client.io_thread().core.cluster
 
 
 def _parts_by_chord(context: Any) -> dict[str, tuple[Any, dict[str, str]]]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import os
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -19,13 +20,17 @@ from billiard.exceptions import SoftTimeLimitExceeded, WorkerLostError
 from celery import states
 from celery.exceptions import Ignore, Reject, Retry
 
+from broker.client import Client
 from broker.errors import RaftMQError
 from broker.system.signatures import read_signature
 from broker.task_model.headers import build_run_record
+from broker.task_model.links import REPAIRS_CHAIN, REPAIRS_PART, mark_chord_parts
+from broker.task_model.workflows import tasks_of_chain
+from broker.wire.queues import LOST_TASKS
 from broker.wire.task_ends import WORKER_LOST_TEXT, EndState
 from kombu_transport.errors import MaybeQueued, NotQueued
 from kombu_transport.message import FENCING_TOKEN, HAS_RETURNED, QUEUE_PROPERTY, RUN_PROPERTY
-from kombu_transport.publishing.broker_requests import with_broker
+from kombu_transport.publishing.broker_requests import kept_copies, with_broker
 from kombu_transport.publishing.celery_wrappers import RETRY_HOOK
 from kombu_transport.publishing.hidden_arguments import CHORD_UNLOCK
 from kombu_transport.publishing.steps import Steps, current_request, end_open_steps
@@ -36,9 +41,11 @@ from kombu_transport.worker.degradation import note_unguarded_tracer
 from kombu_transport.worker.deploys.trial_runs import ON_TRIAL, run_trial
 from kombu_transport.worker.outcome import claims
 from kombu_transport.worker.outcome.decision import ClaimVerdict, judge
+from kombu_transport.worker.outcome.deduplicated_runs import completing_duplicates
 from kombu_transport.worker.outcome.facts import Claim
 from kombu_transport.worker.outcome.ignored_parts import note_if_part
-from kombu_transport.worker.outcome.soft_limits import ignoring_soft_limit
+from kombu_transport.worker.outcome.redis_repair import repair_redis_chord
+from kombu_transport.worker.outcome.soft_limits import confine_soft_limit, ignoring_soft_limit
 from kombu_transport.worker.outcome.unsent_steps import (
     abilities_of,
     failing_rest_of_chain,
@@ -80,6 +87,9 @@ def guard_tracers(app: Any) -> None:
         elif not hasattr(cell.cell_contents, _MARK):
             cell.cell_contents = _guarded(task, cell.cell_contents)
             task.__trace__ = marking_shortened_chain(task.__trace__)
+            skips = _find_cell(task.__trace__, "deduplicate_successful_tasks")
+            if skips and skips.cell_contents:
+                task.__trace__ = completing_duplicates(task, task.__trace__)
             if (hook := _find_cell(task.__trace__, "task_before_start")) and hook.cell_contents:
                 hook.cell_contents = partial(_call_hook, task, hook.cell_contents)
 
@@ -114,7 +124,10 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
         if (context := requests.top) is None:
             return _run_unguarded(task, run, args, kwargs)
         call = run
+        confine_soft_limit(os.getpid())
         setattr(context, BEGAN, time.time())
+        if hasattr(context, REPAIRS_CHAIN):
+            mark_chord_parts(tasks_of_chain(context.chain))
         if task.name == CHORD_UNLOCK:  # Celery's own code sends the body
             call = partial(_call_in_steps, Steps(key_in_call(context, "body"), (args, kwargs)), run)
         if ON_TRIAL in (context.properties or ()):
@@ -157,12 +170,16 @@ def ending_successors(mark_as_done: Callable[..., Any], _: object) -> Callable[.
     """Wrap `mark_as_done`, after which the tracer calls the application's handlers."""
 
     @wraps(mark_as_done)
-    def end_and_mark(*args: Any, **options: Any) -> Any:
+    def end_and_mark(self: Any, /, task_id: Any, result: Any, *args: Any, **options: Any) -> Any:
         end_open_steps()
         # A part that has stored its success must not be counted as a failure.
         is_part = getattr(current_request(), "chord", None)
         with ignoring_soft_limit() if is_part else nullcontext():
-            return mark_as_done(*args, **options)
+            marked = mark_as_done(self, task_id, result, *args, **options)
+        if hasattr(request := args[0] if args else options.get("request"), REPAIRS_PART):
+            with ignoring_soft_limit():
+                repair_redis_chord(self, request, result)
+        return marked
 
     return end_and_mark
 
@@ -314,8 +331,14 @@ def _claim_success(task: Any, value: Any) -> None:
         vars(context), EndState.SUCCESS, sent_ms, context.hostname, is_redacted=True
     )
     end.message, queue = FINISHED_LATE, context.properties[QUEUE_PROPERTY]
+
+    def remove_kept(client: Client) -> None:
+        for kept in kept_copies(client, context.id, message):
+            client.remove_messages(LOST_TASKS, [kept.id])
+
     with suppress(RaftMQError):
         with_broker(task.app, lambda client: client.tasks.record(queue, end, message=message))
+        with_broker(task.app, remove_kept)
     _abort(task)
 
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
@@ -23,16 +24,18 @@ from celery import states
 from celery.app.task import Context
 from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
+from celery.exceptions import Reject
 from kombu.utils.functional import maybe_list
 
 from broker.task_model.headers import build_run_record
-from broker.task_model.workflows import own_tasks, tasks_in, tasks_of_chain
+from broker.task_model.workflows import errbacks_of_body, own_tasks, tasks_in, tasks_of_chain
 from broker.wire.redaction import redact, without_part_error
 from broker.wire.task_ends import CHORD_ERROR, MESSAGE_MAX, EndState, truncate_text
 from kombu_transport.publishing.chord_sends import inherited_from
 from kombu_transport.runtime.client import borrow_client
 from kombu_transport.runtime.which_broker import is_raftmq_app
 from kombu_transport.worker.outcome.facts import Abilities
+from kombu_transport.worker.outcome.redis_repair import repair_redis_chord
 from kombu_transport.worker.recording.expected_errors import is_expected_chord_error
 
 logger = logging.getLogger("kombu_transport.worker.workflows")  # its released name
@@ -52,6 +55,10 @@ MAY_WAIT_FOR_CHORD: Final = ContextVar("raftmq_may_wait_for_chord", default=True
 has yet to kill, or whose session has yet to expire.
 """
 MAY_END_CHORD: Final = ContextVar("raftmq_may_end_chord", default=True)
+
+
+class Unreported(Reject):
+    """Requeues a task whose outcome cannot be stored or counted yet. It starts no new call."""
 
 
 class ChordBlocked(ConnectionError):
@@ -105,9 +112,18 @@ def has_errbacks(backend: Any, context: Any) -> bool:
     # A backend that counts each part once already decides between a chord's body and errbacks.
     if context.callbacks or not abilities_of(backend).names_runs:
         bodies.append(context.chord)
-    return any(
-        _errbacks_of(task) for body in filter(None, bodies) for task in (body, *tasks_in(body))
-    )
+    return any(map(calls_errbacks, filter(None, bodies)))
+
+
+def calls_errbacks(body: Mapping[str, Any]) -> bool:
+    """Return whether the chord with this body, or one that encloses it, has errbacks."""
+    if errbacks_of_body(body):
+        return True
+    return (outer := _enclosing_body(body)) is not None and calls_errbacks(outer)
+
+
+def _enclosing_body(body: Mapping[str, Any]) -> Any:
+    return next(filter(None, (task["options"].get("chord") for task in tasks_in(body))), None)
 
 
 def failing_rest_of_chain(mark_as_failure: Callable[..., Any], _: object) -> Callable[..., Any]:
@@ -217,8 +233,7 @@ def failing_whole_body(fail_chord: Callable[..., Any], _: object) -> Callable[..
 
 def _own_errbacks(body: Mapping[str, Any]) -> list[Any]:
     """Return a chord body's errbacks, excluding the copies that an enclosing chord will call."""
-    enclosing = (task["options"].get("chord") for task in tasks_in(body))
-    outer = next(filter(None, enclosing), None)
+    outer = _enclosing_body(body)
     later = [] if outer is None else [inherited_from(e) or e for e in _errbacks_of(outer)]
     return [errback for errback in _errbacks_of(body) if inherited_from(errback) not in later]
 
@@ -241,6 +256,8 @@ def count_in_chord(backend: Any, context: Any, state: str, result: Any) -> None:
         backend.on_chord_part_return(context, state, result)
     if state == states.SUCCESS and hasattr(backend, "repair_if_retried"):
         backend.repair_if_retried(context, result)
+    elif state == states.SUCCESS:
+        repair_redis_chord(backend, context, result)
 
 
 def _applies_to(backend: Any) -> bool:
@@ -305,3 +322,12 @@ def _queue_of(app: Any, body: Mapping[str, Any]) -> str:
     options = {"queue": getattr(task, "queue", None), **body["options"]}
     route = app.amqp.router.route(options, body["task"], body["args"], body["kwargs"], task)
     return str(getattr(route.get("queue"), "name", ""))
+
+
+def unless_killed(delete: Callable[..., Any]) -> Callable[..., Any]:
+    """Celery ends a chord in `finally`, even if a signal has interrupted its body or errbacks."""
+
+    def delete_unless_killed(*args: Any, **options: Any) -> Any:
+        return isinstance(sys.exc_info()[1], SystemExit) or delete(*args, **options)
+
+    return delete_unless_killed

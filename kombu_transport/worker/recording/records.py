@@ -36,10 +36,12 @@ from broker.wire.task_ends import (
     TaskEnd,
     sanitize_name,
     truncate_text,
+    with_result_place,
 )
 from kombu_transport.publishing.secret_values import mask_values
 from kombu_transport.worker.recording.argument_hashes import hash_arguments
 from kombu_transport.worker.recording.expected_errors import declares
+from kombu_transport.worker.recording.result_place import result_place
 from kombu_transport.worker.recording.run_privacy import (
     carries_unkept_call,
     frames_only,
@@ -76,10 +78,12 @@ def is_expected(task: Any, info: Any) -> bool:
     return not info.internal and any(declares(task, each) for each in raised)
 
 
-def record_failure(request: Any, info: Any) -> EndState:
-    """Record a run that raised an exception, and return its outcome."""
+def record_failure(request: Any, info: Any, *, has_returned: bool) -> EndState:
+    """Record a run that ended with an exception, and return its outcome."""
     error = unwrap_error(info)
     state = next((state for kind, state in _STATES if isinstance(error, kind)), EndState.FAILURE)
+    if state is EndState.LOST and has_returned:  # it has raised the error of a lost subtask
+        state = EndState.FAILURE
     # Celery replaces an unpicklable exception with an instance of one of its base classes.
     raised = info.type if isinstance(info.type, type) else type(error)
     name = raised.__name__ if state is EndState.FAILURE and issubclass(raised, type(error)) else ""
@@ -127,7 +131,7 @@ def record_run(
         if state not in RETRIABLE and is_truncated(end.arguments):
             with suppress(Exception):  # from the arguments' own code; erasures report the run
                 end.kept = hash_arguments(request)
-        delivery.end = encode_report(end)
+        delivery.end = encode_report(with_result_place(end, result_place(request, state)))
     # An application object may raise here, but Celery must still settle the message.
     except Exception:
         logger.exception("Cannot build the history record for task %s", request.id)

@@ -160,7 +160,7 @@ KEYS = {
         *("sent", "already", "succeeded", "without_message", "without_queue", "lost", "names"),
         *("not_kept", "tasks", "since_ms", "until_ms", "dry_run", "unverified", "gap"),
         *("effects", "skipped_errbacks", "skipped_effects", "skipped_names", "skipped_lost"),
-        "incomplete",
+        *("incomplete", "still_kept", "awaiting_worker", "cleared", "dismissed"),
     },
     "deploy mark v1": {"name", "at_ms"},
     "deploy list": {"name", "at_ms", "vhost", "note"},
@@ -308,6 +308,8 @@ class Cluster:
         return SimpleNamespace(delete=lambda key: True, get=lambda key: None)
 
     def inspect(self, what: str, **filters: str) -> Any:
+        if what == "status":
+            return {"signs": {"no_room": ""}}
         return [] if what == "bindings" else msgspec.to_builtins([SEEN[what]])
 
     def trace_tasks(self, ids: Iterable[str]) -> dict[str, list[Found]]:

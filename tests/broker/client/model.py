@@ -50,6 +50,7 @@ from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as cmd
 from broker.wire import effects as fx
 from broker.wire.commands import QueueFlag, command_id
+from broker.wire.features import Release
 
 SESSION = 7
 
@@ -103,6 +104,7 @@ class Shard:
                     effect.token,
                     has_backlog=has_backlog,
                     may_buffer=may_buffer,
+                    may_mark=self.machine.features >= Release.V0_6,
                 )
             case fx.MessageFetched():
                 body = self.bodies[effect.id]

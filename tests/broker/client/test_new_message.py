@@ -9,6 +9,7 @@ import pytest
 from broker.client import Content
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message
 from broker.protocol import encode_content
+from broker.task_model.links import read_links
 from broker.task_model.original_task import ORIGINAL
 from broker.wire.task_ends import KeptMessage
 
@@ -74,3 +75,10 @@ def test_numbers_in_nested_steps_keep_their_digits():
     step = b'{"subtask_type":"group","kwargs":{"tasks":[{"args":[0.10,123456789012345678901234]}]}}'
     body = b'[[],{},{"chain":[%s],"chord":null}]' % step
     assert build_retry_message(Content(JSON, HEADERS, body), "new").body == body
+
+
+def test_retry_of_an_inner_chords_body_belongs_to_the_enclosing_chord() -> None:
+    last = {"task": "ship", "options": {"task_id": "s", "chord": {"a": 1}, "group_id": "outer"}}
+    body = json.dumps([[], {}, {"chain": [last]}]).encode()
+    new = build_retry_message(Content(JSON, {**HEADERS, "group": "inner"}, body), "new")
+    assert read_links(new.headers, new.body).chord == "outer"

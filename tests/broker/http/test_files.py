@@ -26,8 +26,8 @@ FOLDER = ROOT / "broker" / "dashboard"
 FILES = sorted(path for path in FOLDER.rglob("*") if path.is_file())
 OWN = [path for path in FILES if path.parent == FOLDER]
 BROWSER = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8", "Accept-Encoding": "gzip, br"}
-BYTES_MAX = 325_000
-COMPRESSED_MAX = 124_000
+BYTES_MAX = 330_000
+COMPRESSED_MAX = 126_000
 
 
 def ask(path: str, view: View | None = None, **headers: str) -> tuple[ClientResponse, bytes]:

@@ -165,11 +165,12 @@ def test_empty_filter_in_body_is_rejected_by_route_and_openapi_schema(party: Aut
 
 def test_generated_client_may_send_all_defaults(party: AuthCluster) -> None:
     requests = [
-        Request(route, "", msgspec.json.encode(route.body.type()).decode())
+        Request(route, "", msgspec.json.encode(route.body.type(**needed)).decode())
         for route in TABLE
         if route.body and route.body.filters
+        for needed in [{"lost": True} if route.name == "dismissTasks" else {}]
     ]
-    assert [status for _, status, _ in send_all(party, requests)] == [200] * 7
+    assert [status for _, status, _ in send_all(party, requests)] == [200] * 8
 
 
 def test_client_generated_from_the_last_release_may_send_all_defaults(party: AuthCluster) -> None:

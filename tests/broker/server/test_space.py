@@ -118,6 +118,20 @@ def test_tasks_are_rejected_on_every_node_before_a_shard_evicts():
     assert not any(rejection(client, task()) for client in clients)
 
 
+@pytest.mark.parametrize("large", [0, 1])
+def test_results_of_alternating_sizes_are_evicted(large):
+    """One of the two orders puts a small result at every position of an evenly spaced sample."""
+    cluster = SmallDisks(nodes=("n1",), shards=2)
+    client = producer(cluster)
+    for number in range(32):
+        client.call(result(number, 10 * BODY if number % 2 == large else b"small"))
+        cluster.run(1)
+    cluster.run(40)
+    cluster.leave_free("n1", 0.2)
+    cluster.run(200)
+    assert cluster.level() < Level.CRITICAL and 31 in stored_results(client, 32)
+
+
 def test_few_large_results_in_many_shards_are_evicted():
     cluster = SmallDisks(nodes=("n1",), shards=8)
     client = producer(cluster)

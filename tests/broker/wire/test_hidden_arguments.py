@@ -106,6 +106,23 @@ def test_message_of_task_does_not_repeat_hidden_words(state, message, shown):
     assert hide_arguments(end, 0, HASHER).message == shown
 
 
+@pytest.mark.parametrize(
+    ("error", "message", "shown"),
+    [
+        ("SMTPError", "code 482913 was not sent to +49 30 901820", "***"),
+        ("HTTPError", "429 Client Error: Too Many Requests for url: /r/a", "status 429 ***"),
+        ("OSError", "[Errno 111] Connection refused", "Errno 111 ***"),
+        ("Retry", "Retry in 180s", "Retry in 180s"),
+        ("Retry", "Retry in 180s: 'Ann'", "***"),
+        ("OSError", "", ""),
+    ],
+)
+def test_exception_of_retry_shows_only_its_status(error, message, shown):
+    end = TaskEnd("t", "i", EndState.RETRY, arguments="(7,)", error=error, message=message)
+    assert hide_arguments(end, 0, HASHER).message == shown
+    assert hide_arguments(end, len(end.arguments), HASHER).message == message  # keep_arguments
+
+
 WORDS = ["ann", "Ann", "jo", "o", "tom", "ada", "example", "org", "4711", "12", ID]
 WORDS += ["2024-12-01T10:00:00Z", "René", "Иван", "张", "三", "علي", "😀"]
 SEPARATORS = ["", " ", "@", ".", "-", "_", "+", "'", "\\", "%", "\n", "/", "“", ", "]

@@ -19,7 +19,7 @@ from raftmq.aio import run_sync
 from tests.chaos.combined.resumptions import ITEMS
 from tests.support.celery_app import URL, append
 
-FOLDER, VERSION = "CHAOS_FOLDER", "CHAOS_VERSION"
+FOLDER, VERSION, ACKS = "CHAOS_FOLDER", "CHAOS_VERSION", "CHAOS_ACKS"
 QUEUES = MAIN, API, ASYNC = "main", "api", "async"
 RUNS, STEPS = "runs", "steps"
 TASK_S, STEP_S = 0.1, 0.2
@@ -32,10 +32,13 @@ def database_url(folder: Path) -> str:
     return f"sqlite:///{folder}/shop.db?timeout=60"
 
 
-def create_app(url: str, folder: Path, version: int) -> Celery:
+def create_app(url: str, folder: Path, version: int, acks: str) -> Celery:
     """Return the application. Each version adds one task, named `added` and the version."""
     app = Celery("combined", broker=url, backend=url, set_as_current=False)
-    safe_defaults(app)
+    if acks == "safe":
+        safe_defaults(app)
+    elif acks == "late":
+        app.conf.task_acks_late = True
     app.conf.update(
         task_default_queue=MAIN,
         raftmq_beat={"in_workers": True, "catch_up": 3600},
@@ -126,4 +129,6 @@ def _add_export(app: Celery, folder: Path, work) -> None:
 
 
 if FOLDER in os.environ:
-    app = create_app(os.environ[URL], Path(os.environ[FOLDER]), int(os.environ[VERSION]))
+    app = create_app(
+        os.environ[URL], Path(os.environ[FOLDER]), int(os.environ[VERSION]), os.environ[ACKS]
+    )

@@ -21,7 +21,7 @@ from tests.chaos.combined.backlog import CHECKPOINT_BYTES_PER_TASK
 from tests.chaos.combined.invariants import Pause
 from tests.chaos.faults import Fault, Faults
 from tests.chaos.small_disk import SmallDisk
-from tests.chaos.tasks.run import Workers
+from tests.chaos.tasks.workers import Workers
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import ClusterError, ClusterNode, eventually
 from tests.support.link import Link
@@ -51,16 +51,16 @@ class DeployedWorkers(Workers):
 
     application = app.__name__
 
-    def __init__(self, *args) -> None:
-        self.version = 0
+    def __init__(self, *args, acks: str) -> None:
+        self.version, self._acks = 0, acks
         self._outdated: list[Worker] = []
         self._stopped: list[Worker] = []
         self._deploy_s = time.monotonic() + DEPLOY_EVERY_S / 2
-        super().__init__(*args)
+        super().__init__(*args, ("prefork", "solo", "threads", "gevent"))
 
     def environment(self) -> dict[str, str]:
         own = {app.FOLDER: str(self._directory), app.VERSION: str(self.version)}
-        return super().environment() | own
+        return super().environment() | own | {app.ACKS: self._acks}
 
     def queues(self, pool: str) -> str:
         return ",".join(name for name in app.QUEUES if (pool, name) != ("gevent", app.ASYNC))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum
@@ -15,6 +15,7 @@ from tests.chaos.combined.resumptions import ITEMS
 RATE = 3
 """Starts per second and tenant that the queue of the task `limited` allows."""
 PERIOD_S = 2
+LOST = "WorkerLostError"
 FINAL_ROWS = {"success", "failure", "merged", "lost", "revoked", "rejected"}
 
 
@@ -56,20 +57,57 @@ class Pause(NamedTuple):
 
 
 def violations(
-    calls: list[Call], runs: list[Run], pauses: list[Pause], history: dict[str, list[str]]
+    calls: list[Call],
+    runs: list[Run],
+    pauses: list[Pause],
+    history: dict[str, list[str]],
+    kept: Collection[str] = (),
+    acks: str = "safe",
 ) -> list[str]:
-    """Return a description of each broken promise. `history` has the states by task ID."""
+    """Return a description of each broken promise.
+
+    `history` has the states by task ID, and `kept` the IDs in `celery.lost`.
+    """
     by_call = defaultdict(list)
     for run in runs:
         by_call[run.task, run.label].append(run)
+    lost = [call for call in calls if call.id in kept]
+    known = {call.id for call in calls} | {run.id for run in runs}
+    unstarted = len({*kept} - known)  # errbacks or periodic runs, whose IDs only a run reveals
+    omissions = [*_missing_periods(runs)]
     found = [*_check_rate(calls, by_call), *_check_schedule(runs)]
     for call in calls:
-        rows = history.get(call.id, [])
-        faults = [*_check_runs(call, by_call[call.task, str(call.label)], pauses, rows)]
+        rows, own = history.get(call.id, []), by_call[call.task, str(call.label)]
+        faults = [*_check_runs(call, own, pauses, rows)]
+        if len(own) > 1 and _is_early(call.task, acks):
+            faults.append(f"started {len(own)} times without acks_late")
         if call.outcome is Outcome.CONFIRMED:
+            faults += _check_loss(call, lost, acks)
             faults += _check_final_state(call, by_call, rows)
+            if call.task == "failing" and call.result and not by_call["errback", str(call.label)]:
+                omissions.append(f"{call} failed without calling its errback")
         found += [f"{call} {fault}" for fault in faults]
-    return found
+    return found + (omissions if len(omissions) > unstarted else [])
+
+
+def _is_early(task: str, acks: str) -> bool:
+    return task == "early" or (acks == "stock" and task != "export")
+
+
+def _check_loss(call: Call, lost: list[Call], acks: str) -> Iterator[str]:
+    """A task is kept if, and only if, its result is that it was lost."""
+    may_be_lost = call.task == "early" or (acks != "safe" and call.task != "export")
+    if call in lost and call.result != LOST:
+        yield f"is kept, although its result is {call.result!r}"
+    elif call.result == LOST and not may_be_lost:
+        yield f"has the wrong result {LOST}"
+    elif call.result == LOST and not any(_runs_for(each, call) for each in lost):
+        yield "is lost, but not kept"
+
+
+def _runs_for(run: Call, call: Call) -> bool:
+    """A unique task may have been merged into a newer call."""
+    return run is call or (run.task == call.task == "render" and run.label > call.label)
 
 
 def _check_runs(call: Call, runs: list[Run], pauses: list[Pause], rows: list[str]) -> Iterator[str]:
@@ -91,16 +129,16 @@ def _check_final_state(call: Call, by_call: dict, rows: list[str]) -> Iterator[s
         return
     if not _is_valid_result(call, call.result, by_call):
         yield f"has the wrong result {call.result!r}"
-    if call.task == "failing" and not by_call["errback", str(call.label)]:
-        yield "failed without calling its errback"
     finals = sum(state in FINAL_ROWS for state in rows)
     if finals != 1:
         yield f"has the history {rows}"
 
 
 def _is_valid_result(call: Call, result: Any, by_call: dict) -> bool:
-    if (call.task, result) == ("early", "WorkerLostError"):
-        return True
+    if result == LOST:  # see `_check_loss`
+        return result == call.result
+    if result == "ChordError":
+        return any(part.result == LOST for part in call.parts)
     if call.task == "render":  # it may have been merged into a newer call
         return bool(by_call["render", str(result)]) and result >= call.label
     if not by_call[call.task, str(call.label)]:
@@ -136,6 +174,10 @@ def _check_schedule(runs: list[Run]) -> Iterator[str]:
     for due, sent in ids.items():
         if len(sent) > 1:
             yield f"the periodic run of {due} was sent twice"
-    for earlier, later in pairwise(sorted(ids)):
-        if (later - earlier).total_seconds() != PERIOD_S:
+
+
+def _missing_periods(runs: list[Run]) -> Iterator[str]:
+    times = sorted({datetime.fromisoformat(run.label) for run in runs if run.task == "periodic"})
+    for earlier, later in pairwise(times):
+        for _ in range(int((later - earlier).total_seconds()) // PERIOD_S - 1):
             yield f"no periodic run was sent between {earlier} and {later}"

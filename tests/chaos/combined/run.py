@@ -33,6 +33,7 @@ from tests.chaos.combined.backlog import DISK_BYTES_PER_TASK, Backlog
 from tests.chaos.combined.faults import CombinedFaults, DeployedWorkers, pause_tasks
 from tests.chaos.combined.invariants import PERIOD_S, RATE, Call, Outcome, Run, violations
 from tests.chaos.combined.producer import Producer
+from tests.chaos.kept import kept_tasks
 from tests.chaos.log import now_ms
 from tests.chaos.report import counts
 from tests.chaos.small_disk import DISK_BYTES, SmallDisk
@@ -58,11 +59,12 @@ class CombinedReport:
     runs: Counter[str]
     violations: list[str]
     resumable: Counter[str] = field(default_factory=Counter)
+    kept: int = 0
 
     def lines(self) -> list[str]:
         return [
             f"{self.seconds:.0f} s of faults: {counts(self.faults)}",
-            f"  calls       {counts(self.outcomes)}",
+            f"  calls       {counts(self.outcomes)}; {self.kept} kept",
             f"  runs        {counts(self.runs)}",
             *([f"  resumable   {counts(self.resumable)}"] if self.resumable else []),
             f"  violations  {len(self.violations)}",
@@ -71,7 +73,14 @@ class CombinedReport:
 
 
 def run(
-    directory: Path, *, seconds: float, per_s: float, seed: int, nodes: int = 3, waiting: int = 0
+    directory: Path,
+    *,
+    seconds: float,
+    per_s: float,
+    seed: int,
+    nodes: int = 3,
+    waiting: int = 0,
+    acks: str = "stock",
 ) -> CombinedReport:
     """Send about `per_s` tasks per second under faults, on top of `waiting` queued tasks."""
     directory.mkdir(parents=True, exist_ok=True)
@@ -88,8 +97,8 @@ def run(
         backlog.send(cluster.nodes[0].address)
         links = [stack.enter_context(Link(n.address, PROXY_HOST, n.port)) for n in cluster.nodes]
         url = f"raftmq://{','.join(link.address for link in links)}//"
-        app, engine = _set_up(url, directory, stack)
-        workers = DeployedWorkers(url, directory, source)
+        app, engine = _set_up(url, directory, acks, stack)
+        workers = DeployedWorkers(url, directory, source, acks=acks)
         stack.callback(workers.end)
         shards = list(range(cluster.shards))
         faults = CombinedFaults(
@@ -121,7 +130,8 @@ def run(
         runs = _read_runs(directory)
         with Client(cluster.url) as client:
             found += backlog.violations(client)
-            found += violations(calls, runs, pauses, states_in_history(client))
+            kept = {each.task_id for each in kept_tasks(client)}
+            found += violations(calls, runs, pauses, states_in_history(client), kept, acks)
     attempts, unsaved = _read_attempts(directory), workers.denied_checkpoints()
     exported = {call.id for call in calls if call.task == "export" and call.result}
     found += resumptions.violations(attempts, exported, unsaved)
@@ -129,12 +139,12 @@ def run(
     outcomes = Counter(call.outcome.value for call in calls)
     by_task = Counter(each.task.rstrip("0123456789") for each in runs)
     resumable = resumptions.summarize(attempts, unsaved)
-    return CombinedReport(seconds, faults.counts, outcomes, by_task, found, resumable)
+    return CombinedReport(seconds, faults.counts, outcomes, by_task, found, resumable, len(kept))
 
 
-def _set_up(url: str, directory: Path, stack: ExitStack) -> tuple[Celery, Engine]:
+def _set_up(url: str, directory: Path, acks: str, stack: ExitStack) -> tuple[Celery, Engine]:
     stack.enter_context(entry_points_installed(directory / "here"))
-    app = stack.enter_context(create_app(url, directory, 0))
+    app = stack.enter_context(create_app(url, directory, 0, acks))
     for link in (app.backend.link, get_app_link(app, "schedules"), get_app_link(app, "outbox")):
         stack.callback(lambda link=link: link.client().close())
     engine = create_engine(database_url(directory))

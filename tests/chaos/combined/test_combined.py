@@ -11,15 +11,16 @@ from tests.chaos.combined import resumptions
 from tests.chaos.combined.app import MAIN
 from tests.chaos.combined.backlog import Backlog
 from tests.chaos.combined.faults import CombinedFaults
-from tests.chaos.combined.invariants import Call, Outcome, Pause, Run, violations
+from tests.chaos.combined.invariants import LOST, Call, Outcome, Pause, Run, violations
 from tests.chaos.combined.run import run
 from tests.support.cluster import Cluster, ClusterError
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_features_keep_their_promises_together_under_faults(tmp_path) -> None:
-    report = run(tmp_path, seconds=90, per_s=8, seed=1, waiting=10_000)
+@pytest.mark.parametrize("acks", ["stock", "safe"])
+def test_features_keep_their_promises_together_under_faults(tmp_path, acks) -> None:
+    report = run(tmp_path, seconds=90, per_s=8, seed=1, waiting=10_000, acks=acks)
     assert report.violations == []
     assert len(report.runs) == 14, "every task has run"
     assert report.faults["rolling deploys"] and report.faults["tasks paused"]
@@ -49,7 +50,8 @@ LIMITED = [call("limited", n, n) for n in range(4)]
         ([call()], [ran(at=14.0)], "while it was paused"),
         ([call(result=None)], [ran()], "no final state"),
         ([call(result="WorkerLostError")], [ran()], "wrong result"),
-        ([call("early", result="WorkerLostError")], [], None),
+        ([call("early", result="WorkerLostError")], [], "not kept"),
+        ([call("early")], [ran("early"), ran("early", redelivered=True)], "started 2 times"),
         ([call(outcome=Outcome.REJECTED)], [ran()], "although it was rejected"),
         ([call("failing", result="LookupError")], [ran("failing")], "errback"),
         ([call("render", 4, 7)], [ran("render", 7)], None),
@@ -67,6 +69,26 @@ LIMITED = [call("limited", n, n) for n in range(4)]
 )
 def test_invariants_report_exactly_the_broken_promise(calls, runs, expected) -> None:
     found = violations(calls, runs, [Pause("plain", 5.0, 15.0)], {"id": ["crashed", "success"]})
+    assert [expected in each for each in found] == [True] if expected else not found
+
+
+@pytest.mark.parametrize(
+    ("calls", "runs", "kept", "expected"),
+    [
+        ([call(result=LOST)], [ran()], {"id"}, None),
+        ([call(result=LOST)], [], {"id"}, None),
+        ([call(result=LOST)], [ran()], set(), "not kept"),
+        ([call()], [ran()], {"id"}, "is kept, although"),
+        ([call()], [ran(), ran(redelivered=True)], set(), "started 2 times"),
+        ([call("export", result=LOST)], [], {"id"}, "wrong result"),
+        ([call("body", 2, "ChordError", parts=[call(result=LOST)])], [], set(), None),
+        ([call("body", 2, "ChordError", parts=[call()])], [ran()], set(), "wrong result"),
+        ([], [due(0, "a"), due(4, "b")], {"c"}, None),
+        ([], [due(0, "a"), due(4, "b")], {"a"}, "no periodic run"),
+    ],
+)
+def test_stock_task_starts_once_and_is_kept_if_lost(calls, runs, kept, expected) -> None:
+    found = violations(calls, runs, [], {"id": ["lost"]}, kept, "stock")
     assert [expected in each for each in found] == [True] if expected else not found
 
 

@@ -15,9 +15,10 @@ from tests.chaos.evidence.tasks import run as run_tasks
 from tests.chaos.histories.calls import Call, CallType
 from tests.chaos.histories.jepsen import written
 from tests.chaos.run import run as run_locks
-from tests.chaos.tasks.run import REMARKS
+from tests.chaos.tasks.options import BACKENDS
+from tests.chaos.tasks.options import Options as TaskOptions
 from tests.chaos.tasks.run import run as run_results
-from tests.chaos.workflows.options import Options
+from tests.chaos.workflows.options import ACKS, Options
 from tests.chaos.workflows.plan import TIME_LIMITS, FaultKind
 from tests.chaos.workflows.run import run as run_workflows
 from tests.simulation.levels import LEVELS
@@ -106,11 +107,12 @@ def tasks(directory: Path, seconds: float, seed: int) -> Results:
 
 
 def results(directory: Path, seconds: float, seed: int) -> Results:
-    """Check task results and chords under faults, with workers of every pool."""
-    report = run_results(directory, seconds=seconds, per_s=TASKS_PER_S, seed=seed)
+    """Check task results and chords under faults, with every pool and each backend in turn."""
+    options = TaskOptions(seed, backend=BACKENDS[seed % len(BACKENDS)])
+    report = run_results(directory, options, seconds=seconds, per_s=TASKS_PER_S)
     return Results(
-        seconds,
-        sum(times for end, times in report.ends.items() if end not in REMARKS),
+        report.seconds,
+        report.ends.total(),
         faults=report.faults,
         violations=report.violations,
         seeds=[seed],
@@ -120,7 +122,10 @@ def results(directory: Path, seconds: float, seed: int) -> Results:
 def features(directory: Path, seconds: float, seed: int) -> Results:
     """Check all task features together under faults, deploys, interruptions and lost disks."""
     nodes = 3 if seed % 2 else 5  # with five, each shard is on only some of the nodes
-    report = run_combined(directory, seconds=seconds, per_s=TASKS_PER_S, seed=seed, nodes=nodes)
+    acks = ACKS[seed % len(ACKS)]
+    report = run_combined(
+        directory, seconds=seconds, per_s=TASKS_PER_S, seed=seed, nodes=nodes, acks=acks
+    )
     return Results(
         seconds,
         report.outcomes.total(),
@@ -134,7 +139,8 @@ def features(directory: Path, seconds: float, seed: int) -> Results:
 def workflows(directory: Path, seconds: float, seed: int) -> Results:
     """Check random workflows under every kind of fault that their pool allows."""
     pool, kind = WORKFLOW_VARIANTS[seed % len(WORKFLOW_VARIANTS)]
-    options = Options(seed * WORKFLOW_SEEDS_PER_RUN, pool=pool, tasks=kind)
+    acks = ACKS[seed % len(ACKS)]
+    options = Options(seed * WORKFLOW_SEEDS_PER_RUN, pool=pool, tasks=kind, acks=acks)
     Starter.warm = True  # it restarts workers all the time
     began = time.monotonic()
     report = run_workflows(directory, options, seconds)

@@ -9,9 +9,11 @@ settings.py    what the workers share with the test's process
 deployment.py  the nodes, proxies and workers
 faults.py      the faults that come from outside a task
 resends.py     the deliberate ways to send a workflow again
+losses.py      the kept tasks, and the operator who retries them
 history.py     the recorded events
+scopes.py      the errbacks that each step's failure calls
 model.py       which tasks must and may run, with which arguments and results
 judge.py       the model, and the rules for single messages
 run.py         sends the workflows, waits for them and reports
-options.py     the options of a run, and their command line
+options.py     the options of a run
 """

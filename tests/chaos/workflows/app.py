@@ -6,6 +6,7 @@ Workers of an earlier release import this module too.
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import itertools
 import os
 import random
@@ -27,7 +28,7 @@ from celery.worker.request import Request as CeleryRequest
 
 import raftmq
 from kombu_transport.message import RUN_PROPERTY
-from tests.chaos.workflows.canvas import DIRECT_ERRBACK, REJECTING_TASK, TASK, build
+from tests.chaos.workflows.canvas import DIRECT_ERRBACK, REJECTING_TASK, TASK, build, stamp
 from tests.chaos.workflows.history import (
     SUCCESS_STORED,
     Decision,
@@ -161,7 +162,9 @@ class TimedRequest(CeleryRequest):
 # --- tasks --------------------------------------------------------------------------------
 
 
-def start_run(name: str, attempt: int, task_id: str, message: str, args: Any) -> tuple[Run, int]:
+def start_run(
+    name: str, attempt: int, task_id: str, message: str, args: Any, **mode: bool
+) -> tuple[Run, int]:
     """Record a run, and return it with the number of earlier runs of its attempt."""
     round = current_round(folder)
     for number in itertools.count():
@@ -169,22 +172,22 @@ def start_run(name: str, attempt: int, task_id: str, message: str, args: Any) ->
         with suppress(FileExistsError):
             (round_folder(folder, round) / id.replace("/", "-")).touch(exist_ok=False)
             break
-    process = os.getpid(), os.getpgrp()
-    record(
-        run := Run(
-            id, name, attempt, task_id, message or id, list(args), *process, time.monotonic()
-        )
-    )
+    place = os.getpid(), os.getpgrp(), time.monotonic()
+    run = Run(id, name, attempt, task_id, message or id, list(args), *place, **mode)
+    record(run)
     return run, number
 
 
-def start_step(request, step: Step, args: Any) -> ActiveRun:
-    attempt = request.retries
+def start_step(task, step: Step, args: Any) -> ActiveRun:
+    request, attempt = task.request, task.request.retries
     if step.script(0, 0).ending is Ending.LOOP:
         attempt = request.get("replaced_task_nesting") or 0
     identity = request.properties.get(RUN_PROPERTY) or [request.properties["delivery_tag"]]
     message = f"{request.delivery_info['routing_key']}/{identity[-1]}"
-    run, number = start_run(step.name, attempt, request.id, message, args)
+    is_first = not request.delivery_info.get("redelivered")
+    is_requeued = bool(task.acks_late and (task.reject_on_worker_lost or is_first))
+    mode = {"is_early": not task.acks_late, "is_requeued": is_requeued}
+    run, number = start_run(step.name, attempt, request.id, message, args, **mode)
     ACTIVE.set(active := ActiveRun(run, step.script(attempt, number)))
     return active
 
@@ -203,12 +206,12 @@ def end_step(task, step: Step, active: ActiveRun) -> str:
     elif ending is Ending.LOOP:
         task.replace(build(app, step))
     elif ending in REPLACING:
-        task.replace(build(app, step.replacements[REPLACING.index(ending)]))
+        task.replace(stamp(build(app, step.replacements[REPLACING.index(ending)]), step.name))
     return run.id
 
 
 def run_step(task, *args, name):
-    active = start_step(task.request, step := steps[name], args)
+    active = start_step(task, step := steps[name], args)
     time.sleep(active.script.seconds)
     reach("in the function")
     if step.child:
@@ -245,7 +248,7 @@ def step_function() -> Callable[..., str]:
     @wraps(wait := raftmq.async_task(await_step))
     def start_and_wait(task, *args, name):
         # Celery's thread needs `ACTIVE` later, and would not see what the coroutine has set.
-        start_step(task.request, steps[name], args)
+        start_step(task, steps[name], args)
         return wait(task, *args, name=name)
 
     return start_and_wait
@@ -270,6 +273,7 @@ def check_pool_often(sender, **_) -> None:
         sender.hub.call_repeatedly(0.1, sender.pool.maintain_pool)
 
 
+faulthandler.register(signal.SIGUSR2)
 app = ObservedCelery("workflows")
 configure(app, setup, os.environ[URL])
 app.set_default()
@@ -277,5 +281,6 @@ app.loader.on_process_cleanup = finish_run
 Backend.store_result = store_and_reach
 options = {"bind": True, "Request": TimedRequest, "max_retries": None, "shared": False}
 app.task(step_function(), name=TASK, **options)
-app.task(step_function(), name=REJECTING_TASK, acks_on_failure_or_timeout=False, **options)
+rejects = {"acks_late": True, "reject_on_worker_lost": True, "acks_on_failure_or_timeout": False}
+app.task(step_function(), name=REJECTING_TASK, **rejects, **options)
 app.task(run_direct_errback, name=DIRECT_ERRBACK, shared=False)

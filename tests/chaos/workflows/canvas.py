@@ -27,6 +27,16 @@ def build(app: Celery, node: Node) -> Signature:
     return chain(*parts) if isinstance(node, Chain) else group(parts, app=app)
 
 
+def stamp(signature: Signature, name: str) -> Signature:
+    """Stamp the signatures of every second workflow. `name` starts with its number.
+
+    Celery keeps the names of stamps in a set, whose order depends on the worker's hash seed.
+    """
+    if int(name.partition(".")[0]) % 2:
+        signature.stamp(customer="c1", order="o1", region="r1", source=name)
+    return signature
+
+
 def _build_step(app: Celery, step: Step) -> Signature:
     task, options = DIRECT_ERRBACK if step.is_direct else TASK, {}
     if step.is_parked or step.fault is FaultKind.REQUEUING_LIMIT:

@@ -35,8 +35,6 @@ def is_mishandled(node: Node, place: Place = _ALONE) -> bool:
         is_simple = isinstance(node.body, Step) and not (place.is_part or place.is_followed)
         return (
             (_raises(node.header) and not is_simple)
-            # Even if only a rerun fails, the errbacks of a replaced task are lost.
-            or (_raises(node.header, runs=None) and place.has_callbacks and place.is_followed)
             or is_mishandled(node.body, place)
             or any(is_mishandled(part, Place(is_part=True)) for part in node.header.parts)
         )
@@ -62,10 +60,10 @@ def _is_bad_replacement(node: Node, place: Place) -> bool:
     return (is_mixed and (place.is_part or place.has_callbacks)) or is_mishandled(node, place)
 
 
-def _raises(node: Node, runs: int | None = 1) -> bool:
-    """Return whether a node fails within a number of runs, of which the first needs no fault."""
+def _raises(node: Node) -> bool:
+    """Return whether a node fails without any fault."""
     if isinstance(node, Step):
-        endings = {script.ending for scripts in node.attempts for script in scripts[:runs]}
-        return Ending.RAISE in endings or any(_raises(each, runs) for each in node.replacements)
+        endings = {scripts[0].ending for scripts in node.attempts}
+        return Ending.RAISE in endings or any(map(_raises, node.replacements))
     parts = (node.header, node.body) if isinstance(node, Chord) else node.parts
-    return any(_raises(part, runs) for part in parts)
+    return any(map(_raises, parts))

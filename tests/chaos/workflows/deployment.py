@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -49,17 +50,20 @@ def _found_with(old: Path, cluster: Cluster) -> None:
 
 
 class Deployment(ExitStack):
-    """The first worker connects through the proxies, and the last ones may be of 0.4.0."""
+    """The first worker connects through the proxies, and the last ones may be of 0.4.0.
+
+    Each has its own hash seed, as on different machines.
+    """
 
     def __init__(self, folder: Path, options: Options) -> None:
         super().__init__()
-        self.folder, self._options = folder, options
+        self.folder, self.options = folder, options
         self.clock = ShiftedClock(folder / "clock")
         self.cluster: Cluster | None = None  #: None if Redis is the broker
         self.crashes: list[str] = []
 
     def start(self, workflows: list[Workflow], database: dict[str, Any] | None) -> None:
-        options, backend = self._options, "django-db" if database else ""
+        options, backend = self.options, "django-db" if database else ""
         if "redis" in (options.broker, options.backend):
             url = proxied = self.enter_context(redis_server(self.folder / "redis", durable=False))
             backend = url if options.backend == "redis" else backend
@@ -67,22 +71,23 @@ class Deployment(ExitStack):
         old = check_out(self.folder / "release", V0_4) if needs_old else ROOT
         if options.broker == "raftmq":
             url, proxied = self._start_cluster(old)
+        is_async = options.tasks == "async"
         setup = Setup(
-            url, backend, database, options.fault_kinds, workflows, options.tasks == "async"
+            url, backend, database, options.fault_kinds, workflows, is_async, options.acks
         )
         (self.folder / "setup.json").write_bytes(msgspec.json.encode(setup))
         codes = [ROOT] * (WORKERS - options.old_workers) + [old] * options.old_workers
         self.workers = [
-            self._start_worker(f"w{n}", url if n else proxied, code) for n, code in enumerate(codes)
+            self._start_worker(n, url if n else proxied, code) for n, code in enumerate(codes)
         ]
         self.app = self._create_app(setup)
         for worker in self.workers:
             worker.wait_ready()
 
     def _start_cluster(self, old: Path) -> tuple[str, str]:
-        cluster = self.cluster = _ShiftedCluster(self.folder, self._options.nodes, self.clock)
+        cluster = self.cluster = _ShiftedCluster(self.folder, self.options.nodes, self.clock)
         self.callback(lambda: [cluster.kill(node) for node in cluster.running])
-        if self._options.upgrade == "held":
+        if self.options.upgrade == "held":
             _found_with(old, cluster)
         cluster.start()
         self._links = [
@@ -93,20 +98,24 @@ class Deployment(ExitStack):
         self.client.set_policy("parking", f"^{PARKING}$", {"dead-letter-exchange": "none"})
         return cluster.url, f"raftmq://{','.join(link.address for link in self._links)}//"
 
-    def _start_worker(self, name: str, url: str, code: Path) -> Worker:
+    def _start_worker(self, number: int, url: str, code: Path) -> Worker:
         inherited = os.environ.get("PYTHONPATH", "").split(os.pathsep)  # such as another Celery
         folders = [each for each in (str(code), *inherited) if each not in ("", str(ROOT))]
         path = os.pathsep.join([*folders, str(ROOT)])
         worker = Worker(
             url,
             self.folder,
-            name=name,
-            pool=self._options.pool,
+            name=f"w{number}",
+            pool=self.options.pool,
             concurrency=CONCURRENCY,
             queue=",".join(QUEUES),
             application="tests.chaos.workflows.app",
             arguments=("--without-gossip", "--without-heartbeat"),
-            environment={SETUP: str(self.folder / "setup.json"), "PYTHONPATH": path},
+            environment={
+                SETUP: str(self.folder / "setup.json"),
+                "PYTHONPATH": path,
+                "PYTHONHASHSEED": str(number + 1),
+            },
             cwd=code,
         )
         worker._command = self.clock.wrap(worker._command)
@@ -141,6 +150,11 @@ class Deployment(ExitStack):
                     self.crashes.append(f"worker {worker.name} exited with code {code}")
                 worker.kill()  # its pool processes
                 worker.start()
+
+    def log_stacks(self) -> None:
+        """Have each worker's main process write the stacks of its threads to its log."""
+        for worker in self.workers:
+            worker.process.send_signal(signal.SIGUSR2)
 
     def is_drained(self) -> bool:
         queues = map(self.cluster.queue, QUEUES) if self.cluster else ()

@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec import Struct
@@ -22,7 +22,7 @@ SUCCESS_STORED = "success stored"
 
 
 class Run(Struct, tag=True):
-    """The start of a run. `History.of` fills in the fields that have defaults."""
+    """The start of a run. `History.of` fills in how and when it ended."""
 
     id: str  #: also its return value, so that each value names its origin
     step: str
@@ -35,6 +35,8 @@ class Run(Struct, tag=True):
     at: float
     ending: Ending | None = None
     finished_at: float | None = None
+    is_early: bool = False  #: its task lacks `acks_late`
+    is_requeued: bool = True  #: if its pool process dies
 
 
 class Decision(Struct, tag=True):
@@ -82,6 +84,15 @@ class Request(Struct, tag=True):
     kind: FaultKind
 
 
+class Loss(NamedTuple):
+    """A message in `celery.lost`. Its task need not have started."""
+
+    step: str
+    task_id: str
+    is_retried: bool = False  #: an operator has retried it, so it is no longer kept
+    message_id: str = ""  #: in the queue that it was lost from
+
+
 Event: TypeAlias = Run | Decision | Finish | Publish | Fault | Request
 State: TypeAlias = tuple[str, Any]
 """A task's stored state and result."""
@@ -115,9 +126,10 @@ class History:
     result: str | list[str] = ""  #: the task ID of the workflow's result, or those of a group
     states: dict[str, State] = field(default_factory=dict)  #: at the end, by task ID
     earlier_states: dict[str, State] = field(default_factory=dict)  #: after the previous round
+    losses: list[Loss] = field(default_factory=list)
 
     @classmethod
-    def of(cls, number: int, events: Iterable[Event]) -> History:
+    def of(cls, number: int, events: Iterable[Event], losses: Iterable[Loss]) -> History:
         runs: dict[str, Run] = {}
         publishes, faults = [], []
         for event in events:
@@ -132,7 +144,8 @@ class History:
                     publishes.append(event)
                 case Fault():
                     faults.append(event)
-        return cls(list(runs.values()), publishes, faults)
+        own = [loss for loss in losses if loss.step.startswith(f"{number}.")]
+        return cls(list(runs.values()), publishes, faults, losses=own)
 
     @property
     def result_ids(self) -> list[str]:
@@ -140,6 +153,18 @@ class History:
 
     def runs_of(self, step: str) -> list[Run]:
         return [run for run in self.runs if run.step == step]
+
+    def kept(self, step: str) -> int:
+        return sum(loss.step == step and not loss.is_retried for loss in self.losses)
+
+    def retried(self, step: str) -> int:
+        return sum(loss.step == step and loss.is_retried for loss in self.losses)
+
+    def is_retried(self, task_id: str) -> bool:
+        return any(loss.task_id == task_id and loss.is_retried for loss in self.losses)
+
+    def was_called(self, step: str) -> bool:
+        return bool(self.runs_of(step) or self.kept(step))
 
     def is_hit(self, run: Run, before: float) -> bool:
         return any(fault.hits(run, before) for fault in self.faults)
@@ -155,5 +180,7 @@ class History:
                 for each in hits[:2]
             )
             start = f"{run.at - self.runs[0].at:6.2f} s {run.id}{run.args}"
-            lines.append(f"{start} message {run.message}: {ending}{faults}")
+            lines.append(f"{start} {run.task_id[:8]} message {run.message}: {ending}{faults}")
+        for step, task_id, is_retried, _ in self.losses:
+            lines.append(f"{'retried' if is_retried else 'kept'}: {step} {task_id[:8]}")
         return lines

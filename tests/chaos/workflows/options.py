@@ -1,13 +1,14 @@
-"""The options of a run, and their command line."""
+"""The options of a run."""
 
 from __future__ import annotations
 
-import argparse
 from dataclasses import dataclass, fields
 
 from tests.chaos.workflows.plan import TIME_LIMITS, FaultKind
 
 FAULT_NAMES = [kind.value for kind in FaultKind]
+ACKS = ("stock", "late", "safe")
+"""Celery's defaults, `task_acks_late` alone, and `safe_defaults`."""
 
 
 @dataclass(frozen=True)
@@ -17,6 +18,7 @@ class Options:
     workflows: int = 72
     only: int | None = None
     pool: str = "prefork"
+    acks: str = "stock"
     tasks: str = "sync"
     broker: str = "raftmq"
     backend: str = "raftmq"
@@ -25,6 +27,11 @@ class Options:
     upgrade: str = "finalized"
 
     def __post_init__(self) -> None:
+        if self.pool not in ("prefork", "threads", "gevent") or self.backend == "none":
+            raise ValueError("workflows need --pool prefork, threads or gevent, and a --backend")
+        can_keep = self.broker == "raftmq" and not self.old_workers and self.upgrade != "held"
+        if self.acks != "safe" and self.fault_kinds and not can_keep:
+            raise ValueError("--broker redis, --old-workers and --upgrade held need --acks safe")
         has_other_faults = self.fault_kinds - {FaultKind.PROCESS}
         if self.broker == "redis" and (has_other_faults or self.backend == "raftmq"):
             raise ValueError("--broker redis needs --faults none or process, and another --backend")
@@ -47,25 +54,3 @@ class Options:
                 values = value if isinstance(value, tuple) else [str(value)]
                 words += [f"--{field.name.replace('_', '-')}", *values]
         return " ".join(words)
-
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options that only this run has. Those that are not given are left out."""
-    group = parser.add_argument_group("workflows", argument_default=argparse.SUPPRESS)
-    add = group.add_argument
-    add("--workflows", type=int, help=f"number of workflows per seed ({Options.workflows})")
-    add("--only", type=int, help="run only the workflow with this number")
-    add("--pool", choices=["prefork", "threads", "gevent"])
-    add("--tasks", choices=["sync", "async"], help="async runs the steps as coroutines")
-    add("--broker", choices=["raftmq", "redis"], help="redis checks the model, or is a peer")
-    add("--backend", choices=["raftmq", "redis", "django"], help="the result backend")
-    add("--faults", nargs="+", choices=["all", "none", *FAULT_NAMES], help="kinds of fault (all)")
-    add("--old-workers", type=int, choices=[0, 1, 2], help="how many of the three run 0.4.0")
-    add("--upgrade", choices=["finalized", "held"], help="held keeps the features of 0.4.0")
-
-
-def given_options(given: argparse.Namespace) -> dict[str, object]:
-    """Return the arguments for `Options` that the command line has."""
-    names = {field.name for field in fields(Options)}
-    chosen = {name: value for name, value in vars(given).items() if name in names}
-    return {k: tuple(v) if isinstance(v, list) else v for k, v in chosen.items()}

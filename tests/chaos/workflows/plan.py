@@ -126,6 +126,11 @@ def steps_in(node: Node) -> Iterator[Step]:
         yield from steps_in(child)
 
 
+def has_chord(node: Node) -> bool:
+    """A group counts too, because Celery turns most of them into chords."""
+    return isinstance(node, Group) or any(has_chord(child) for _, child in children_of(node))
+
+
 def describe(node: Node, role: str = "") -> list[str]:
     """Return an indented outline of a workflow."""
     text = _describe_step(node) if isinstance(node, Step) else type(node).__name__.lower()

@@ -9,7 +9,7 @@ from broker.client.queues.selection import Selection, apply_action, redrive
 from broker.client.tasks.retry import run_again
 from broker.wire.queues import FAILED_TASKS
 from broker.wire.tasks import TaskFilter
-from tests.chaos.workflows.canvas import PARKING, build
+from tests.chaos.workflows.canvas import PARKING, build, stamp
 from tests.chaos.workflows.deployment import Deployment
 from tests.chaos.workflows.history import History
 from tests.chaos.workflows.plan import REPAIRS, Chain, Resend, Workflow
@@ -20,18 +20,22 @@ class Sender:
         self.workflow, self._site = workflow, site
         self.root = workflow.root  #: the part of the workflow that was sent last
         self.result: str | list[str] = ""
-        self._signature = build(site.app, workflow.root)
+        self._signature = stamp(build(site.app, workflow.root), str(workflow.number))
         if workflow.resend is Resend.FROZEN:
             self._signature.freeze()
         elif workflow.resend is Resend.TASK_ID:
             self._signature.set(task_id=uuid())
 
-    @property
-    def can_resend(self) -> bool:
+    def can_resend(self, first: History) -> bool:
         resend = self.workflow.resend
         if resend is Resend.SIGNATURE and VERSION < (5, 7):  # a chord then hangs on Redis too
             return False
-        return resend is not None and (resend not in REPAIRS or self._site.cluster is not None)
+        if resend not in REPAIRS:
+            return resend is not None
+        if self._site.cluster is None or first.losses:  # its step may never have failed
+            return False
+        is_kept = self._site.options.acks == "safe"  # in `celery.failed`
+        return is_kept or resend is Resend.OPERATOR_RETRY or self._is_parked(first)
 
     def send(self) -> None:
         result = self._signature.apply_async()
@@ -44,14 +48,18 @@ class Sender:
         if resend not in REPAIRS:
             self.send()
             return
+        task_id, is_parked = self._failed_id(first), self._is_parked(first)
         self.root, client = Chain(self.root.parts[1:]), self._site.client
-        task_id = first.runs_of(self.root.parts[0].name)[-1].task_id
         if resend is Resend.OPERATOR_RETRY:
             run_again(client, TaskFilter(task_id=task_id), skip_errbacks=False)
             return
-        # A task is not parked if a second worker is lost while it is finalizing the task.
-        is_parked = resend is Resend.UNPARK and any(
-            place.state == "parked" for place in client.find_tasks([task_id])[task_id]
-        )
         queue, state = (PARKING, "parked") if is_parked else (FAILED_TASKS, "ready")
         apply_action(client, Selection(queue, state, task_id=task_id), redrive(client, queue))
+
+    def _failed_id(self, first: History) -> str:
+        return first.runs_of(self.root.parts[1].name)[-1].task_id
+
+    def _is_parked(self, first: History) -> bool:
+        """A task is not parked if a second worker is lost while it is finalizing the task."""
+        places = self._site.client.find_tasks([task_id := self._failed_id(first)])[task_id]
+        return self.workflow.resend is Resend.UNPARK and any(e.state == "parked" for e in places)

@@ -1,10 +1,11 @@
-"""Sends the workflows of each seed, waits for them, judges them, and then resends some."""
+"""Sends the workflows of each seed, judges them, retries their kept tasks, and resends some."""
 
 from __future__ import annotations
 
 import itertools
 import time
 from collections import Counter
+from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -14,11 +15,12 @@ from tests.chaos.report import counts
 from tests.chaos.workflows.deployment import Deployment
 from tests.chaos.workflows.faults import Faults
 from tests.chaos.workflows.generator import generate
-from tests.chaos.workflows.history import Event, EventLog, Fault, History, Run
-from tests.chaos.workflows.judge import judge
+from tests.chaos.workflows.history import Event, EventLog, Fault, History, Loss, Run
+from tests.chaos.workflows.judge import judge, judge_after_retries
+from tests.chaos.workflows.losses import Losses
 from tests.chaos.workflows.model import Violation
 from tests.chaos.workflows.options import Options
-from tests.chaos.workflows.plan import describe
+from tests.chaos.workflows.plan import Node, describe, has_chord
 from tests.chaos.workflows.resends import Sender
 from tests.chaos.workflows.settings import round_folder
 from tests.kombu_transport.lifecycle.backends import postgresql
@@ -30,6 +32,8 @@ HANG_S = 30.0
 ROUND_S_PER_WORKFLOW = 10.0
 """Ends a round whose tasks are redelivered forever."""
 FAILURES_SHOWN = 10
+
+Judge = Callable[[Node, History], list[Violation]]
 
 
 @dataclass
@@ -77,7 +81,7 @@ def _run_seed(folder: Path, options: Options, database, report: WorkflowReport) 
         for sender in senders:
             sender.send()
         passed = first.finish(dict.fromkeys(senders))
-        if resent := {sender: history for sender, history in passed.items() if sender.can_resend}:
+        if resent := {sender: each for sender, each in passed.items() if sender.can_resend(each)}:
             second = _Round(site, options, 2, report)
             for sender, history in resent.items():
                 sender.resend(history)
@@ -92,12 +96,34 @@ class _Round:
         self._site, self._options, self._number, self._report = site, options, number, report
         (folder := round_folder(site.folder, number)).mkdir()
         self._log, self._events = EventLog(folder), list[Event]()
+        self._losses = Losses(site)
         self._faults = Faults(
             site, self._log, options.fault_kinds, Random(f"{options.seed} {number}")
         )
 
     def finish(self, earlier: dict[Sender, History | None]) -> dict[Sender, History]:
         """Wait for the workflows and report their violations. Return the histories without any."""
+        self._report.work["resends" if self._number > 1 else "workflows"] += len(earlier)
+        passed = self._judge_when_settled(earlier, judge)
+        if self._number == 1 and any(each.losses for each in passed.values()):
+            passed = self._judge_when_settled(
+                dict.fromkeys(passed), self._judge_retried, retries=True
+            )
+            self._report.work["retried workflows"] += sum(bool(h.losses) for h in passed.values())
+        for loss in self._losses.read(self._events):
+            self._report.work["retried tasks" if loss.is_retried else "kept tasks"] += 1
+        self._losses.clear()
+        self._count()
+        return passed
+
+    def _judge_retried(self, root: Node, history: History) -> list[Violation]:
+        """Django's result backend cannot repair a failed chord."""
+        can_complete = self._options.backend != "django" or not has_chord(root)
+        return judge_after_retries(root, history, can_complete=can_complete)
+
+    def _judge_when_settled(
+        self, earlier: dict[Sender, History | None], judge: Judge, *, retries: bool = False
+    ) -> dict[Sender, History]:
         last_event = time.monotonic()
         deadline = last_event + HANG_S + ROUND_S_PER_WORKFLOW * max(len(earlier), 10)
         while True:
@@ -106,16 +132,19 @@ class _Round:
             is_drained = self._site.is_drained()
             if not (is_drained or is_final):
                 continue
-            histories = {sender: self._history(sender, old) for sender, old in earlier.items()}
-            verdicts = {sender: self._judge(sender, each) for sender, each in histories.items()}
+            losses = self._losses.read(self._events)
+            if retries and not is_final and self._losses.retry():
+                last_event = time.monotonic()
+                continue
+            histories = {each: self._history(each, old, losses) for each, old in earlier.items()}
+            verdicts = {each: self._judge(judge, each, seen) for each, seen in histories.items()}
             may_change = any(each.is_omission for found in verdicts.values() for each in found)
             if is_final or not (may_change or self._poll()):
                 break
-        self._count()
         if not is_drained:
+            self._site.log_stacks()
             self._report.violations.append(f"{self._options.command()}: the queues never drained")
         for sender, found in verdicts.items():
-            self._report.work["resends" if self._number > 1 else "workflows"] += 1
             if found:
                 self._describe_failure(sender, histories[sender], found)
         return {sender: histories[sender] for sender, found in verdicts.items() if not found}
@@ -135,15 +164,16 @@ class _Round:
             time.sleep(POLL_S)
         return last_event
 
-    def _history(self, sender: Sender, earlier: History | None) -> History:
-        history = History.of(sender.workflow.number, self._events)
+    def _history(self, sender: Sender, earlier: History | None, losses: list[Loss]) -> History:
+        history = History.of(sender.workflow.number, self._events, losses)
         history.result, history.earlier_states = sender.result, earlier.states if earlier else {}
-        for task_id in {*history.result_ids, *(run.task_id for run in history.runs if run.task_id)}:
+        own_ids = {each.task_id for each in (*history.runs, *history.losses) if each.task_id}
+        for task_id in {*history.result_ids, *own_ids}:
             meta = self._site.app.backend.get_task_meta(task_id, cache=False)
             history.states[task_id] = meta["status"], meta["result"]
         return history
 
-    def _judge(self, sender: Sender, history: History) -> list[Violation]:
+    def _judge(self, judge: Judge, sender: Sender, history: History) -> list[Violation]:
         found = judge(sender.root, history)
         return [each for each in found if each.is_omission or not self._options.old_workers]
 

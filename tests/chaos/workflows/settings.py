@@ -29,6 +29,7 @@ class Setup(Struct, frozen=True):
     faults: frozenset[FaultKind]
     workflows: list[Workflow]
     is_async: bool
+    acks: str
 
 
 def configure(app: Celery, setup: Setup, url: str) -> None:
@@ -47,7 +48,10 @@ def configure(app: Celery, setup: Setup, url: str) -> None:
     app.conf.broker_transport_options = graces | {"crash_limit": CRASH_LIMIT}
     if not setup.backend:
         app.conf.result_backend_transport_options = graces
-    safe_defaults(app, keep_failed=True)
+    if setup.acks == "safe":
+        safe_defaults(app, keep_failed=True)
+    elif setup.acks == "late":
+        app.conf.task_acks_late = True
 
 
 def _set_up_django(database: dict[str, Any]) -> None:

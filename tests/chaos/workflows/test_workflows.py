@@ -6,14 +6,16 @@ from dataclasses import replace
 
 import pytest
 
-from tests.chaos.workflows.options import FAULT_NAMES, Options
+from tests.chaos.workflows.options import ACKS, FAULT_NAMES, Options
 from tests.chaos.workflows.run import run
 from tests.support.cluster import ROOT, python_environment
 from tests.support.long_variants import long_case, long_cases
 
 pytestmark = pytest.mark.slow
 
-SHORT = Options(nodes=1, workflows=36, faults=tuple(each for each in FAULT_NAMES if each != "node"))
+SHORT = Options(
+    nodes=1, workflows=36, acks="safe", faults=tuple(each for each in FAULT_NAMES if each != "node")
+)
 """A worker that dies with its node is waited for much longer than any other."""
 
 
@@ -26,19 +28,38 @@ def test_fault_repeats_only_the_runs_that_it_hits(tmp_path):
     assert {"before publish", "after publish", "after store"} <= report.points.keys()
 
 
+@pytest.mark.timeout(600)
+def test_retrying_kept_tasks_completes_workflows_with_stock_settings(tmp_path):
+    report = run(tmp_path, replace(SHORT, acks="stock", workflows=24))
+    print("\n".join(report.lines()))
+    assert not report.violations
+    assert report.work["retried workflows"] >= 3
+
+
+@pytest.mark.parametrize("acks", long_cases(ACKS))
 @pytest.mark.parametrize(
     "options",
     [
-        long_case(Options()),
-        long_case(replace(SHORT, pool="threads", faults=("all",))),
-        long_case(replace(SHORT, pool="gevent", faults=("all",))),
-        long_case(replace(SHORT, backend="redis")),
-        long_case(replace(SHORT, backend="django")),
+        Options(),
+        replace(SHORT, pool="threads", faults=("all",)),
+        replace(SHORT, pool="gevent", faults=("all",)),
+        replace(SHORT, backend="redis"),
+        replace(SHORT, backend="django"),
+    ],
+    ids=["nodes", "threads", "gevent", "redis", "django"],
+)
+def test_each_acknowledgement_mode_passes(options, acks):
+    run_command(replace(options, acks=acks))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
         long_case(replace(SHORT, old_workers=1)),
         long_case(replace(SHORT, old_workers=1, upgrade="held")),
         long_case(Options(workflows=300, broker="redis", backend="redis", faults=("none",))),
     ],
-    ids=["nodes", "threads", "gevent", "redis", "django", "old workers", "held", "model on redis"],
+    ids=["old workers", "held", "model on redis"],
 )
 def test_reported_command_passes(options):
     run_command(options)

@@ -146,6 +146,16 @@ def stalled_chord(site):
     site.skip(HOUR)
 
 
+def killed_process(site):
+    site.worker(is_unsafe=True)
+    crash = site.fault("crash")
+    site.send()
+    yield
+    crash.unlink()
+    site.run("task retry --state lost --yes")
+    site.wait_for("done")
+
+
 def killed_worker(site):
     worker, hang = site.worker(), site.fault("hang")
     site.send()
@@ -171,7 +181,6 @@ def killed_worker_after_a_mute(site):
 
 
 def early_acknowledgement(site):
-    assert "task_acks_late = True" in site.check(is_unsafe=True)
     worker, hang = site.worker(is_unsafe=True), site.fault("hang")
     site.send()
     site.wait_for("started")
@@ -179,8 +188,9 @@ def early_acknowledgement(site):
     worker.kill()
     yield
     hang.unlink()
-    assert "task_acks_late = True" not in site.check()
     site.worker()
+    eventually(lambda: "(work)" in site.attempt("doctor").stdout, WAIT_S, "the task to be kept")
+    site.run("task dismiss --lost --yes")
     site.skip(2 * HOUR)  # a node would spread the count over a single skipped hour
 
 

@@ -53,6 +53,7 @@ INCIDENTS: dict[str, list[Incident]] = {
         Incident(apps.retry_storm, "RaftMQTaskRetryStorm"),
     ],
     "A worker lacks a feature": [Incident(apps.unsupported_celery, "RaftMQWorkerFeatureMissing")],
+    "Tasks were lost": [Incident(apps.killed_process, "RaftMQLostTasksKept")],
     "Workers are lost": [
         Incident(apps.killed_worker, "RaftMQWorkerDied", UNCONSUMED),
         Incident(apps.killed_worker_after_a_mute, "RaftMQWorkerDied"),

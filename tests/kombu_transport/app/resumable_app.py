@@ -12,11 +12,12 @@ from pathlib import Path
 from celery import Celery, Task
 from celery.exceptions import Ignore
 
-from raftmq import Hold, publish_together, resumable, safe_defaults, singleton
+from kombu_transport.worker.bootsteps.keep_failed import KeepFailedTasks
+from raftmq import Hold, publish_together, resumable, singleton
 from tests.support.celery_app import CONFIGURATION, URL, append
 
 app = Celery("resumable", broker=os.environ.get(URL), backend=os.environ.get(URL))
-safe_defaults(app, keep_failed=True)
+app.steps["consumer"].add(KeepFailedTasks)
 app.conf.update(worker_lost_wait=0.1, **json.loads(os.environ.get(CONFIGURATION, "{}")))
 
 

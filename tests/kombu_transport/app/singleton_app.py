@@ -16,12 +16,6 @@ from kombu_transport import SingletonTask, singleton
 from tests.support.celery_app import CONFIGURATION, URL, append
 
 app = Celery("singleton", broker=os.environ.get(URL), backend=os.environ.get(URL))
-app.conf.update(
-    task_acks_late=True,
-    task_reject_on_worker_lost=True,
-    worker_prefetch_multiplier=1,
-    broker_connection_retry_on_startup=True,
-)
 app.conf.update(json.loads(os.environ.get(CONFIGURATION, "{}")))
 
 TTL_S = 2.0
@@ -60,7 +54,7 @@ def wait_then_skip(self: Any, path: str, number: int, key: str, seconds: float) 
     return number
 
 
-@singleton(app.task, key="key", on_running="skip", **{**QUICK, "ttl": LONG_TTL_S})
+@singleton(app.task, key="key", on_running="skip", acks_late=True, **{**QUICK, "ttl": LONG_TTL_S})
 def skip(self: Any, path: str, number: int, key: str, until: str) -> int:
     stay(self, path, number, until)
     return number
@@ -72,7 +66,7 @@ def reject(self: Any, path: str, number: int, key: str, until: str) -> int:
     return number
 
 
-@singleton(app.task, key="key", max_retries=1, autoretry_for=(KeyError,), **QUICK)
+@singleton(app.task, key="key", acks_late=True, max_retries=1, autoretry_for=(KeyError,), **QUICK)
 def ends(self: Any, path: str, number: int, key: str, how: str) -> None:
     """Finish the first attempt as `how` specifies: return, retry, fail, time out or crash."""
     append(path, number, "begins", self.lock_token)

@@ -3,6 +3,7 @@
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from types import SimpleNamespace
 
 import pytest
 from celery import Celery
@@ -63,7 +64,8 @@ def test_dead_letter_is_published_without_pool(site):
     with app.connection_for_read() as connection:
         message = connection.default_channel.basic_get("celery", no_ack=True)
         message.delivery_info.setdefault("consumer_tag", "")
-        without_pool(app, lambda: publish_dead_letter(app, message))
+        request = SimpleNamespace(app=app, message=message, raftmq=SimpleNamespace())
+        without_pool(app, lambda: publish_dead_letter(request))
     assert site.cluster.queue(FAILED_TASKS).ready == 1
 
 

@@ -13,12 +13,7 @@ from tests.support.celery_app import CONFIGURATION, URL, append
 LINES = "RAFTMQ_TEST_LINES"
 
 app = Celery("beaten", broker=os.environ.get(URL))
-app.conf.update(
-    task_acks_late=True,
-    task_ignore_result=True,
-    worker_prefetch_multiplier=4,
-    broker_connection_retry_on_startup=True,
-)
+app.conf.task_ignore_result = True
 app.conf.update(json.loads(os.environ.get(CONFIGURATION, "{}")))
 
 

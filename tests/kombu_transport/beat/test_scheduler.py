@@ -23,6 +23,7 @@ from broker.client.session.checks import truncate_with_hash
 from broker.errors import ConfigError, DeadlineExceeded
 from kombu_transport.beat import RaftMQScheduler
 from kombu_transport.beat import scheduler as beat_module
+from kombu_transport.beat import standby as standby_module
 from kombu_transport.beat.records import Records
 from kombu_transport.beat.standby import ScheduleConflict, is_other_application, task_hashes
 from tests.support.cluster import Cluster, eventually
@@ -93,19 +94,96 @@ def test_unrecorded_runs_are_resent_and_deduplicated(
     assert len(due) == 9
 
 
-def test_standby_warns_once_about_entries_that_the_active_scheduler_lacks(
-    app: Celery, caplog: pytest.LogCaptureFixture
-) -> None:
-    active, standby = scheduler_of(app), scheduler_of(app)
-    standby.add(name="extra", task="extra", schedule=60)
-    standby.add(name="nightly", task="nightly", schedule=crontab("0", "5"))
-    for scheduler in (active, standby, standby):
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """The clock by which a standby measures how long its entries have differed."""
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(standby_module, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    return clock
+
+
+@pytest.fixture
+def start(app: Celery) -> Iterator[Any]:
+    """Start a scheduler whose `beat_schedule` has further or other entries."""
+
+    def start(**entries: dict[str, Any]) -> RaftMQScheduler:
+        scheduler = stack.enter_context(closing(scheduler_of(app)))
+        for name, fields in entries.items():
+            scheduler.add(name=name, **{**app.conf.beat_schedule["nightly"], **fields})
         scheduler.tick()
-    standby.close()
-    active.close()
-    changed, missing = (each for each in caplog.messages if "is not sent" in each)
-    assert "'nightly'" in changed and "sends nightly at 04:00 every day (UTC) instead" in changed
-    assert "'extra'" in missing and "does not have it" in missing
+        return scheduler
+
+    with ExitStack() as stack:
+        yield start
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [
+        {"extra": {}},
+        {"nightly": {"schedule": crontab("0", "5")}},
+        {"nightly": {"args": ["europe"]}},
+        {"nightly": {"options": {"queue": "europe"}}},
+    ],
+)
+def test_standby_whose_entries_keep_differing_is_rejected(start, clock, entries, caplog) -> None:
+    active, same, other = start(), start(), start(**entries)
+    clock.now = 3599
+    other.tick()
+    (warning,) = (each for each in caplog.messages if "during a deploy" in each)
+    assert repr(*entries) in warning
+    clock.now = 3600
+    with pytest.raises(ScheduleConflict):
+        other.tick()
+    with pytest.raises(ScheduleConflict):
+        start(**entries)  # as a supervisor would
+    same.tick()
+    for scheduler in (same, other, active):
+        scheduler.close()
+    assert start(**entries).duties.is_active()
+
+
+def test_only_one_worker_is_rejected_per_hour(app, start, clock) -> None:
+    app.conf.raftmq_beat = {"in_workers": True}
+    _, first, second = start(), start(extra={}), start(extra={})
+    clock.now = 3600
+    with pytest.raises(ScheduleConflict):
+        first.tick()
+    assert second.tick() == start(extra={}).tick() == 0.0
+
+
+def test_deploy_and_rollback_are_not_rejected(app, start, clock) -> None:
+    old, new = start(before={}), start(after={})
+    for count, entries in ((3, {"before": {}}), (6, {"after": {}})):
+        fire(old, count)
+        clock.now += 3599
+        new.tick()
+        old.close()
+        fire(new, count + 1)
+        old, new = new, start(**entries)
+    exactly_once(sent(app))
+
+
+def test_sending_an_entry_does_not_make_it_differ(app, start, clock) -> None:
+    def entry() -> dict[str, Any]:
+        links = {name: app.signature(name) for name in ("link", "link_error")}
+        return {"schedule": 0.05, "args": [app.signature("a")], "options": {**links, "headers": {}}}
+
+    active = start(often=entry())
+    fire(active, 2)
+    active._save_all_records()
+    standby = start(often=entry())
+    clock.now = 3600
+    assert standby.tick() == 0.0
+
+
+def test_values_that_differ_between_processes_are_not_a_conflict(start, clock) -> None:
+    def entry() -> dict[str, Any]:
+        return {"args": [datetime.now(timezone.utc), BeatLazyFunc(time.time), object()]}
+
+    _, standby = start(nightly=entry()), start(nightly=entry())
+    clock.now = 3600
+    assert standby.tick() == 0.0
 
 
 def test_second_application_with_default_name_is_rejected(single: Cluster) -> None:

@@ -6,9 +6,7 @@ import os
 
 from celery import Celery
 
-from kombu_transport import safe_defaults
 from tests.support.celery_app import URL
 
 url = os.environ.get(URL, "raftmq://127.0.0.1//")
 app = Celery("project", broker=url, backend=url)
-safe_defaults(app)

@@ -13,6 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import psutil
+from billiard import current_process
 from billiard.pool import SIG_SOFT_TIMEOUT
 from celery import Celery, chain, chord, current_task, group, signals
 from celery.exceptions import Ignore, Reject
@@ -173,6 +174,9 @@ def charge(name, *outcomes):
     match outcomes[lines.count(name) - 1]:
         case "raise":
             raise ValueError(name)
+        case "raise at gate":
+            current_task.request.gate = "go"
+            raise ValueError(name)
         case "reject":
             raise Reject(name, requeue=False)
         case "requeue":
@@ -182,6 +186,13 @@ def charge(name, *outcomes):
         case "replace":
             linked = app.signature("early", ("linked",), immutable=True)
             return current_task.replace(app.signature("early", (f"{name}2",)).set(link=[linked]))
+        case "fan out":
+            tags = {"red", "green", "blue", "white"}
+            parts = group(
+                app.signature("early", ("a",)), app.signature("size", (dict.fromkeys(tags),))
+            )
+            parts.stamp(**dict.fromkeys(tags, 1))
+            return current_task.replace(parts)
         case "hang":
             run("hanging", "never")
         case "crash":
@@ -195,9 +206,12 @@ def charge(name, *outcomes):
     return name
 
 
-app.task(name="charge or drop", shared=False, acks_late=True, acks_on_failure_or_timeout=False)(
-    charge.run
-)
+class Gated(app.Task):
+    """Can wait between Celery's handling of an outcome and its report to the main process."""
+
+    def after_return(self, *_):
+        if gate := self.request.get("gate"):
+            run("ended", gate)
 
 
 class Guarded(app.Task):
@@ -207,6 +221,23 @@ class Guarded(app.Task):
                 raise ValueError("already charged")
         elif args[1] == "refuse":
             raise ValueError(run(args[0]))
+
+
+class RequeuesOnce(app.Task):
+    """The handler that the task is named after requeues its first run."""
+
+    def requeue(self, handler):
+        if self.request.args[0] == handler and not self.request.delivery_info["redelivered"]:
+            raise Reject("the commit has failed", requeue=True)
+
+    def on_success(self, *_):
+        self.requeue("on_success")
+
+    def on_failure(self, *_):
+        self.requeue("on_failure")
+
+    def after_return(self, *_):
+        self.requeue("after_return")
 
 
 class Requeuing(Request):
@@ -282,8 +313,13 @@ def fatal(name):
 for name, options in {
     "guarded charge": {"base": Guarded, "reject_on_worker_lost": True},
     "requeuing charge": {"Request": Requeuing},
+    "handled charge": {"base": RequeuesOnce, "reject_on_worker_lost": True},
+    "early handled charge": {"base": RequeuesOnce, "acks_late": False},
+    "charge or drop": {"acks_on_failure_or_timeout": False},
+    "gated charge": {"base": Gated, "acks_on_failure_or_timeout": False},
+    "early charge": {"acks_late": False},
 }.items():
-    app.task(name=name, shared=False, acks_late=True, **options)(charge.run)
+    app.task(name=name, shared=False, **{"acks_late": True, **options})(charge.run)
 
 
 @app.task(name="undo", shared=False)
@@ -383,3 +419,9 @@ if database:
 
     connection_created.connect(watch_queries)
     signals.before_task_publish.connect(note_sending)
+
+
+@app.task(name="keep counter locked", shared=False)
+def keep_counter_locked():
+    """Leave the lock as a pool process does if it is killed while it exits."""
+    current_process()._target.on_ready_counter.get_lock().acquire()

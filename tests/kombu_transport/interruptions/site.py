@@ -93,11 +93,13 @@ class Site(ExitStack):
     def wait_for(self, *names):
         eventually(lambda: set(names) <= self.runs().keys(), WAIT_S, f"{names} to run")
 
-    def wait_marked(self, count, queue="celery"):
-        """Wait until the broker has the start marks of `count` early-acknowledged tasks."""
+    def wait_marked(self, count):
+        """Wait for `count` start marks. A marked task may not have started; see `wait_for`."""
 
         def marked():
-            return sum(each.running for each in self.client.browse(queue, "checked_out").messages)
+            return sum(
+                each.running for each in self.client.browse("celery", "checked_out").messages
+            )
 
         eventually(lambda: marked() == count, WAIT_S, "the start marks")
 

@@ -33,9 +33,9 @@ def run_through_crash(site, steps, crash, *, has_errback=False, while_down=None)
     worker(concurrency=1)  # so that the whole chord is sent before the crash
     (order := site.folder / f"crash-{moment}").write_text(f"{place} {victim}")
     site.producer().send_task("send chord", (steps, has_errback))
-    if "go" in steps[0].args:  # acknowledged early, so it would run again without a start mark
+    if "go" in steps[0].args:
         eventually(lambda: [*site.client.tasks.runs()], WAIT_S, "the chord to be sent")
-        site.wait_marked(1)
+        site.wait_for("x")
         site.release("go")
     eventually(lambda: not order.exists(), WAIT_S, "the crash")
     if while_down is not None:
@@ -188,7 +188,6 @@ def test_worker_does_not_wait_for_lock_of_timed_out_process(site):
 def test_chord_ends_once_if_last_part_crashes_while_ending_it(site, ending, crash):
     part = call(site.start().producer(), "then", "x", "go", ending).set(task_id="part")
     start_next_worker = hold_last_part(site, part, ending == "raise")
-    site.wait_marked(1, "first")
     moment, victim = crash.split()
     (order := site.folder / f"crash-{moment}").write_text(f"undo {victim}")
     site.release("go")
@@ -203,8 +202,6 @@ def test_chord_ends_once_if_last_part_crashes_while_ending_it(site, ending, cras
 def test_body_is_sent_once_if_last_part_is_cut_off(site, task):
     part = call(site.start().producer(), task, "x", "go")
     start_next_worker = hold_last_part(site, part, False, pool="threads", proxied=True)
-    if task == "early":
-        site.wait_marked(1, "first")
     site.stall()
     site.release("go")
     eventually((site.folder / "sending-undo").exists, WAIT_S, "the first run to send the body")

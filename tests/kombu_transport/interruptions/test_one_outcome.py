@@ -9,6 +9,7 @@ from celery import VERSION, chord
 
 from broker.actions.tasks.retry_many import ACTIONS
 from broker.client import TaskFilter
+from broker.wire.queues import LOST_TASKS
 from kombu_transport.worker.outcome.late_runs import FINISHED_LATE
 from tests.kombu_transport.interruptions.app import LARGE_BYTES
 from tests.kombu_transport.interruptions.site import WAIT_S, call, order
@@ -34,7 +35,7 @@ def test_run_that_was_reported_lost_sends_no_successor(site, pool, results):
     part = call(app, "early", "part", "go").on_error(call(app, "early", "undo-part"))
     chord([part], app.signature("after"), app=app).delay()
     names = [*actions, "part"]
-    site.wait_marked(len(names))
+    site.wait_for(*names)
     site.worker("w2", pool="solo")
 
     site.stall()
@@ -50,6 +51,7 @@ def test_run_that_was_reported_lost_sends_no_successor(site, pool, results):
     runs = site.client.tasks.history(TaskFilter(task_id=chains[0].parent.id)).runs
     assert [run.state for run in runs] == ["success", "lost"]
     assert runs[0].message == FINISHED_LATE
+    assert len(site.client.browse(LOST_TASKS).messages) == len(names) - 2  # but the successes
     retried = ACTIONS[0](state="lost", dry_run=True).act(site.client)
     assert retried.succeeded == 2
 
@@ -283,7 +285,7 @@ def test_failure_reaches_rest_of_chain_after_crash(site, results):
     site.worker(options=SHORT)
     (crash := site.folder / "crash-after").write_text("FAILURE worker")
     result = (call(app, "then", "x", "go", "raise") | app.signature("after")).delay()
-    site.wait_marked(1)
+    site.wait_for("x")
     site.release("go")
     eventually(lambda: not crash.exists(), WAIT_S, "the crash")
     assert app.backend.get_state(result.id) == "PENDING"
@@ -299,7 +301,7 @@ def test_failure_spares_next_step_that_was_sent_before_crash(site):
     (crash := site.folder / "crash-after").write_text("FAILURE worker")
     result = (call(app, "then", "x", "go", "raise") | app.signature("after")).delay()
     app.send_task("after", ("x",), task_id=result.id, queue="unconsumed")
-    site.wait_marked(1)
+    site.wait_for("x")
     site.release("go")
     eventually(lambda: not crash.exists(), WAIT_S, "the crash")
     site.worker("w2", pool="solo")

@@ -70,7 +70,10 @@ def test_call_that_outlives_its_session_queues_once(site, kind, lost):
 def test_follow_up_that_outlives_its_session_queues_once(site, action):
     app = site.start().producer()
     site.results = site.url()  # only the broker connections are interrupted
-    worker = site.worker(proxied=True, queue="first")
+    # A run that can be lost stores its replacement first, and that write would be interrupted.
+    is_late = action == "replace"
+    settings = {"task_acks_late": is_late, "task_reject_on_worker_lost": is_late}
+    worker = site.worker(proxied=True, queue="first", settings=settings)
     call(app, "then", "warm", "", "send").apply_async(queue="first").get(timeout=WAIT_S)
     eventually(lambda: not site.cluster.queue("first").checked_out, WAIT_S, "the warm-up to settle")
     task = call(app, "then", "one", "go", action).set(queue="first")
@@ -79,7 +82,7 @@ def test_follow_up_that_outlives_its_session_queues_once(site, action):
         "chord": chord([task], app.signature("after"), app=app),
     }
     workflows.get(action, task).delay()
-    site.wait_marked(1, "first")
+    site.wait_for("one")
     site.stall(requests=False)
     site.release("go")
     if action != "retry":  # its queue is not declared yet, so that request is interrupted

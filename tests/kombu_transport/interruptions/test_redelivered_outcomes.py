@@ -12,6 +12,7 @@ from celery.app.task import Context
 from celery.exceptions import TimeLimitExceeded
 from kombu import Connection
 
+from broker.client import TaskFilter
 from broker.client.queues.selection import redrive
 from broker.errors import NotFound
 from broker.wire.results import PutResult
@@ -73,6 +74,23 @@ def test_failure_is_completed_instead_of_running_again(site, task, victim, momen
     assert (repr(result.parent.result), result.state) == ("ValueError('x')", "FAILURE")
     runs = 2 if task != "then" and victim == "process" else 1
     assert history_of(site.client, result.parent.id, runs)[-1] == "failure"
+
+
+@pytest.mark.parametrize(
+    ("task", "victim"),
+    [("early charge", "process"), ("charge", "process"), ("charge or drop", "worker")],
+)
+def test_stored_failure_of_a_last_step_is_final(site, task, victim):
+    app = site.start().producer()
+    site.client.set_policy("parking", "^first$", {"dead-letter-exchange": "none"})
+    crash(site, "after", "undo", victim)
+    last = call(app, task, "x", "raise", "return").on_error(call(app, "undo", "x"))
+    result = run_through_crash(site, last.set(queue="first"), victim)
+    assert site.runs() == Counter(["x", "undo-x"])
+    assert repr(result.result) == "ValueError('x')"
+    run = site.client.tasks.history(TaskFilter(task_id=result.id)).runs[0]
+    assert (run.state, run.error) == ("failure", "ValueError")
+    assert len(site.client.browse("first", "parked").messages) == (task == "charge or drop")
 
 
 def test_failure_to_enter_scope_is_completed(site):
@@ -159,14 +177,6 @@ def test_requeued_time_limit_stores_no_failure_of_chord_part(site, pool):
     assert result.get(timeout=WAIT_S) == "size-1"
 
 
-def test_custom_request_can_requeue_without_calling_super(site):
-    app = site.start().producer()
-    site.worker()
-    call(app, "requeuing charge", "x", "raise", "return").delay()
-    eventually(lambda: site.runs()["x"] == 2, WAIT_S, "the second run")
-    site.wait_drained()
-
-
 @pytest.mark.parametrize("outcome", ["reject", "hang"])
 def test_failure_that_main_process_reported_is_completed(site, outcome):
     crash(site, "after", "undo", "worker")
@@ -210,6 +220,24 @@ def test_requeued_redriven_and_repeated_tasks_run_again(site):
     order(app, *outcomes, task_id=result.parent.id).delay()
     eventually(lambda: site.runs()["undo-x"] == 3, WAIT_S, "the last failure")
     assert site.runs() == Counter({"x": 5, "undo-x": 3, "after-x": 1})
+
+
+def test_redriven_task_runs_although_its_worker_missed_the_confirmation_of_its_parking(site):
+    app = site.start().producer()
+    site.client.set_policy("parking", "^first$", {"dead-letter-exchange": "none"})
+    worker = site.worker(queue="first", proxied=True)
+    order(app, "raise at gate", "return", task="gated charge").delay()
+    site.wait_for("ended")
+    site.stall(requests=False)
+    site.release("go")
+    parked = eventually(lambda: site.client.browse("first", "parked").messages, WAIT_S, "it")
+    worker.kill()
+    site.restore()
+    redrive(site.client, "first")(parked)
+    site.worker("w2", pool="solo", queue="first,celery")
+    site.wait_for("after-x", "undo-x")
+    wait_until_idle(site)
+    assert site.runs() == Counter({"x": 2, "ended": 1, "undo-x": 1, "after-x": 1})
 
 
 def test_claim_is_deleted_if_cluster_rejects_its_replacement(site):

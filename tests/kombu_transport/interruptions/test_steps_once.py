@@ -48,6 +48,13 @@ def test_next_step_runs_once_if_only_the_rerun_is_replaced_by_a_task_with_a_call
     assert site.runs() == Counter(["x", "x", "x2", "linked", "after-x"])
 
 
+def test_stamped_replacement_runs_once_although_the_workers_order_sets_differently(site):
+    app = site.start().producer()
+    crash(site, "after", "size", "worker")
+    run_through_crash(site, charge(app, "fan out", "fan out"), "worker")
+    assert site.runs() == Counter(["x", "x", "a", "size-4"])
+
+
 def test_chord_inside_a_group_is_completed_from_a_claim(site):
     app = site.start().producer()
     crash(site, "before", "late", "process")

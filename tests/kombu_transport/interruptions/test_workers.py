@@ -85,7 +85,7 @@ def test_warm_shutdown_outlasts_interruption(site):
     app = site.start().producer()
     worker = site.worker(proxied=True)
     result = order(app, "early", "paid", "go").delay()
-    site.wait_marked(1)
+    site.wait_for("paid")
     worker.process.terminate()
     eventually(lambda: "Warm shutdown" in worker.log(), WAIT_S, "the shutdown to start")
     site.stall()
@@ -113,7 +113,7 @@ def test_result_abandoned_at_shutdown_fails_its_task(site, confirm, message):
     site.results = site.url(proxied=True)
     worker = site.worker(options={"retry_policy": {"max_retries": 0}, "confirm_results": confirm})
     result = call(app, "early", "plain", "go").delay()
-    site.wait_marked(1)
+    site.wait_for("plain")
     worker.process.terminate()
     eventually(lambda: "Warm shutdown" in worker.log(), WAIT_S, "the shutdown to start")
     site.cut()
@@ -124,3 +124,10 @@ def test_result_abandoned_at_shutdown_fails_its_task(site, confirm, message):
     error = result.get(timeout=WAIT_S, propagate=False)
     # A synchronous write fails the run, and its worker may still be there to store that error.
     assert isinstance(error, (WorkerLostError, ResultsUnavailable) if confirm else WorkerLostError)
+
+
+def test_worker_does_not_wait_for_a_lock_of_a_pool_process(site):
+    app = site.start().producer()
+    site.worker()
+    call(app, "keep counter locked").delay().get(timeout=WAIT_S)
+    assert call(app, "early", "next").delay().get(timeout=20) == "next"

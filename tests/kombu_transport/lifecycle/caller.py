@@ -19,6 +19,7 @@ from click.testing import CliRunner
 
 from broker.cli.commands.tasks import task as task_commands
 from broker.client import Client, TaskFilter
+from broker.wire.queues import LOST_TASKS
 from kombu_transport import task_state
 from tests.kombu_transport.lifecycle.app import SETTINGS, TASKS, app, errback, events_in, note, step
 from tests.kombu_transport.lifecycle.expected import expected_for
@@ -135,7 +136,11 @@ class CellRun:
             self.wait(lambda: all(app.AsyncResult(id).ready() for id in ids), "final states")
         if "body" in self.followers and expected.state != states.PENDING:
             self.wait(lambda: self.history(self.followers["body"]), "the history of the body")
-        self.wait(lambda: not self.client.trace_task(self.id), "the message to be removed")
+        kept = [LOST_TASKS] if expected.status == "lost" else []
+        self.wait(
+            lambda: [each.queue for each in self.client.trace_task(self.id)] == kept,
+            "the message to be removed or kept",
+        )
         # The probe shares the fairness key, so it runs only if the task has released its slot.
         self.run_probe("probe")
 

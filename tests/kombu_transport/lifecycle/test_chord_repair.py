@@ -112,20 +112,6 @@ def test_step_that_was_never_sent_cannot_be_rerun(app, client, start_worker):
     assert "failed: it was never sent" in output_of(app, "show", result.id)
 
 
-def test_chord_whose_body_is_group_stays_failed_after_rerun(app, client, start_worker):
-    shop = Shop(app)
-    start_worker()
-    ids = ["first", "second"]
-    body = group([shop.total.s().set(task_id=id) for id in ids])
-    chord([shop.price.s(1), shop.price.s(2)], body)()
-    eventually(lambda: failures(client), WAIT_S, "the failure")
-    shop.settle()
-    shop.broken = set()
-    assert run_again(client, TaskFilter())["sent"] == 1
-    shop.settle()
-    assert [history_of(client, id, 0) for id in ids] == [["failure"], []]
-
-
 def test_timeline_does_not_count_tasks_in_chord_body_as_parts(app, client, start_worker):
     shop = Shop(app)
     start_worker()

@@ -12,10 +12,12 @@ from broker.client import Client
 from broker.client.results import Results
 from broker.errors import StorageFull, Unavailable
 from kombu_transport.worker.finalizing.finalizer import REMOVAL_THREADS
-from tests.kombu_transport.lifecycle.support import WAIT_S, define
+from tests.kombu_transport.lifecycle.support import define
 from tests.support.cluster import eventually
 
 pytestmark = pytest.mark.slow
+
+WAIT_S = 120  # for hundreds of tasks, on a machine that other tests saturate
 
 
 def states_of(app, ids):

@@ -235,6 +235,7 @@ def test_restored_chord_calls_no_errbacks(tmp_path):
 
     @contextmanager
     def site_of(cluster):
+        cluster.wait_ready()
         with (
             Celery(
                 "lifecycle", broker=cluster.url, backend=cluster.url, set_as_current=False
@@ -346,6 +347,16 @@ def test_chord_of_another_virtual_host_is_left_to_its_workers(site, url):
         result = chord([other.signature("a")], other.signature("b"), app=other)()
         site.sweep(3)
         assert not site.client.results.chord_progress(CHORD_KEY + result.parent.id).ended
+
+
+def test_broker_error_is_not_taken_for_another_broker(site, app, url):
+    app.conf.broker_read_url = "missing://"
+    with pytest.raises(KeyError):
+        site.send("early", site.held())
+    app.conf.broker_read_url = url
+    site.send("late", site.held())
+    assert app.backend._open_ttl() == 0
+    assert any(key.startswith(app.backend.watch_prefix) for key in site.open_keys())
 
 
 def test_chord_stays_open_while_the_cluster_cannot_scan(site, app, monkeypatch):

@@ -84,18 +84,18 @@ def retry(client, **options):
 
 
 @pytest.mark.parametrize("keeps_arguments", [True, False])
-def test_rebuilt_retry_needs_force_to_discard_chain(single, client, pay, fail, keeps_arguments):
+def test_retry_continues_chain_from_kept_message(client, pay, fail, keeps_arguments):
     pay.keep_arguments = keeps_arguments
-    fail(pay.s(LARGE if keeps_arguments else 1).set(task_id="first") | pay.s())
-    with pytest.raises(PreconditionFailed, match=f"queue redrive {FAILED_TASKS}"):
-        retry(client)
-    assert client.browse(FAILED_TASKS).messages
-    assert retry(client, force=True) == retry(client)
+    result = fail(pay.s(LARGE if keeps_arguments else 1).set(task_id="first") | pay.s())
+    assert retry(client) == retry(client)
+    assert history_of(client, result.id, 1) == ["success"]
+    assert not client.browse(FAILED_TASKS).messages
 
 
 def test_rebuilt_retry_keeps_fairness_key(client, pay, fail):
     pay.keep_arguments = False
     fail(pay.s(1).set(task_id="first", headers=TENANT))
+    client.purge_queue(FAILED_TASKS)
     assert retry(client).key == "tenant"
 
 
@@ -114,12 +114,11 @@ def test_retry_of_task_deleted_from_history_removes_dead_letter(single, client, 
     assert not client.browse(FAILED_TASKS).messages
 
 
-def test_retry_of_task_deleted_from_history_needs_force_to_discard_chain(single, client, pay, fail):
-    fail(pay.s(1).set(task_id="first") | pay.s())
+def test_retry_of_task_deleted_from_history_continues_chain(single, client, pay, fail):
+    result = fail(pay.s(1).set(task_id="first") | pay.s())
     delete_history(single, client)
-    with pytest.raises(PreconditionFailed, match=f"queue redrive {FAILED_TASKS}"):
-        retry(client)
-    retry(client, force=True)
+    retry(client)
+    assert history_of(client, result.id, 1) == ["success"]
 
 
 def test_retry_of_expired_task_keeps_fairness_key_and_removes_dead_letter(client, expire):

@@ -87,17 +87,6 @@ def assert_incomplete(shop, id, reason):
     assert shop.bodies == []
 
 
-def test_workflow_retry_reports_nested_groups(shop):
-    p = shop.price.si
-    result = shop.run(chord([p(1) | group(p(1), p(2)), p(3)], shop.total.s()))
-    assert_incomplete(shop, result.id, "its header contains groups")
-
-
-def test_workflow_retry_reports_group_as_body(shop):
-    shop.run(chord([shop.price.s(1), shop.price.s(2)], group(shop.total.s(), shop.total.s())))
-    assert_incomplete(shop, failures(shop.client)[0].task_id, "its body is a group")
-
-
 def test_workflow_retry_reports_other_backend(app, client, start_worker):
     app.conf.result_backend = "cache+memory://"
     app.backend.client.close = lambda: None  # for the `app` fixture
@@ -160,13 +149,13 @@ def test_workflow_retry_names_finished_steps_that_will_run_again(app, client, st
     assert history_of(client, id, 2) == ["success"] * 2
 
 
-def test_workflow_retry_reports_compressed_chain_in_chord(shop):
+def test_workflow_retry_completes_compressed_chain_in_chord(shop):
     part = shop.price.s(2).set(compression="zlib") | shop.double.s()
     result = shop.run(chord([part, shop.price.s(1)], shop.total.s()))
     shop.broken = set()
     done = shop.retry("--workflow", result.id, *CONFIRMED)
     shop.drain()
-    assert done.exit_code == 1 and "cannot repair its chord" in done.stdout and not shop.bodies
+    assert (done.exit_code, shop.bodies) == (0, [[4, 1]])
 
 
 def test_workflow_retry_leaves_out_failed_errback(shop):
@@ -310,6 +299,7 @@ def test_retry_exits_with_1_only_if_a_task_stays_failed(shop):
     assert (done.exit_code, json.loads(done.stdout)["without_message"]) == (0, 1)
     shop.broken = {4}
     shop.run(shop.price.s(4) | shop.double.si("x" * 70_000))
+    shop.client.purge_queue("celery.failed")
     assert shop.retry("--since", "1h", "--dry-run").exit_code == 0
     done = shop.retry("--since", "1h", "--yes", "--json")
     assert (done.exit_code, json.loads(done.stdout)["incomplete"]) == (1, True)
@@ -395,4 +385,5 @@ def test_step_after_redrive_is_not_taken_for_errback_of_same_name(app, client, s
 def test_workflow_retry_reports_step_without_message(shop):
     large = shop.price.s(2) | shop.double.si("x" * 70_000)
     result = shop.run(group(large, shop.price.s(4)))
+    shop.client.purge_queue("celery.failed")
     assert_incomplete(shop, result.id, "step lifecycle.price is skipped")

@@ -16,6 +16,8 @@ import pytest
 from billiard.exceptions import WorkerLostError
 from celery import Celery, chord, group
 
+from broker.client import Client
+from broker.wire.queues import LOST_TASKS
 from tests.kombu_transport.results.support import app_on_cluster, early_ack_worker
 from tests.support import results_app as tasks
 from tests.support.celery_worker import lines_of
@@ -97,6 +99,8 @@ def test_task_fails_if_result_is_lost_with_process_and_node(
         with pytest.raises(WorkerLostError, match="before the result was stored"):
             held.get(timeout=30)
         eventually(lambda: single.queue("unstored").checked_out == 0, 10, "no task left")
+        with Client(single.url) as client:
+            assert [each.queue for each in client.find_tasks([held.id])[held.id]] == [LOST_TASKS]
 
 
 def test_wait_until_sent_blocks_until_large_value_is_fully_written(

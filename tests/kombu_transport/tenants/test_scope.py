@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 
 import pytest
 from celery import Celery, Task, chord, signals
 
+from broker.client import scopes
 from broker.client.scopes import scoped_name
 from broker.errors import ConfigError
 from kombu_transport import app_cache, singleton, unique
 from kombu_transport.runtime.tenants import current_scope
-from raftmq import AsyncCache
+from raftmq import AsyncCache, Client
 from raftmq.pytest_plugin import _raftmq_node, raftmq_url, raftmq_worker
 
 __all__ = ["_raftmq_node", "raftmq_url", "raftmq_worker"]
@@ -146,6 +148,35 @@ def test_async_memoized_results_are_separate_for_each_scope(app, raftmq_url):
         return tenant.get()
 
     assert for_each(lambda: asyncio.run(page())) == TENANTS
+
+
+@pytest.mark.slow
+def test_plain_client_memoizes_for_each_scope(raftmq_url, monkeypatch):
+    monkeypatch.setattr("celery._state._tls.current_app", None)  # restores it after the test
+    with Celery("shop") as app, Client(raftmq_url) as client, ThreadPoolExecutor(1) as server:
+        page = client.cache("plain").memoize()(render)
+        assert page(1) == "None 1"
+        app.conf.raftmq_scope = f"{__name__}:tenant.get"
+        assert server.submit(for_each, lambda: page(1)).result() == ["north 1", "south 1"]
+
+        @app.task(shared=False)
+        def cached():
+            return page(1)
+
+        assert cached.apply(headers={"raftmq_scope": "south"}).get() == "south 1"
+        assert page(1) == "None 1"
+
+
+def test_schema_and_scope_do_not_collide_when_swapped(monkeypatch):
+    monkeypatch.setattr("celery._state._tls.current_app", None)
+    found = set()
+    with Celery("shop") as app:
+        for schema, scope in ("ab", "ba", (None, "a/b"), (None, "a")):
+            monkeypatch.setattr(scopes, "callers_schema", lambda schema=schema: schema)
+            app.conf.raftmq_scope = lambda scope=scope: scope
+            found.add(scopes.callers_scope())
+        app.conf.raftmq_scope = None
+    assert len(found) == 4
 
 
 @pytest.mark.slow

@@ -49,3 +49,9 @@ def run(self, path, name, seconds=0.005, then=None, padding=""):
 
 work = app.task(bind=True, name="prefetch.work", shared=False)(run)
 unique_work = unique(app.task, bind=True, key="name")(run)
+
+
+@app.task(name="prefetch.throttled", shared=False)
+def throttled(path, name):
+    append(path, name)
+    raise Hold(60)

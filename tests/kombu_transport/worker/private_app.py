@@ -4,9 +4,21 @@ from __future__ import annotations
 
 import os
 import signal
+from base64 import b64decode, b64encode
 from typing import Any
 
+from kombu.serialization import register
+from kombu.utils import json
+
 from tests.support.results_app import app
+
+register(
+    "sealed",
+    lambda value: b64encode(json.dumps(value).encode()),
+    lambda data: json.loads(b64decode(data)),
+    "x/sealed",
+    "binary",
+)
 
 
 @app.task(bind=True, name="login", max_retries=1, default_retry_delay=0, autoretry_for=(OSError,))  # type: ignore[untyped-decorator]
@@ -43,3 +55,8 @@ def public(record: str) -> None:
 def mail(order: int, to: str, body: str) -> None:
     if not mail.request.retries:
         raise OSError(f"cannot send {body!r}")
+
+
+@app.task(name="look_up")  # type: ignore[untyped-decorator]
+def look_up(user: int) -> str:
+    return f"user{user}@example.net"

@@ -21,7 +21,7 @@ from celery.worker import state as worker_state
 from celery.worker.request import create_request_cls
 
 from broker.client import Outcome
-from broker.protocol import Content
+from broker.protocol import Content, encode_content
 from kombu_transport.message import Message
 from kombu_transport.worker.deploys.checkpoints import Interrupted, StopCause
 from kombu_transport.worker.execution import request as requests
@@ -99,6 +99,7 @@ class World:
         self.runs, self.stored, self.counters = 0, [], Counter()
         #: each settlement, with the states that were stored by then and whether it has a record
         self.settlements: list[tuple[Outcome | str, list[str], bool]] = []
+        self.kept: list[str] = []  #: the queues to which a copy of the message was published
         self.is_begun = self.is_canceled = False
         self._is_killed = self._is_unconfirmed = self._is_backend_down = False
         self.task.backend.client.cache.clear()
@@ -115,6 +116,7 @@ class World:
             self.steps["interference"] = getattr(self, "_" + scenario.interference.split()[-1])
 
     def take(self, name: str) -> None:
+        assert len(self.order) < 100, f"{self.scenario} never ends"
         self.order.append(name)
         self.steps.pop(name)()
 
@@ -126,18 +128,19 @@ class World:
     def _build_message(self) -> Message:
         headers = {"task": self.task.name, "id": TASK_ID}
         properties = {"content_type": "application/json", "content_encoding": "utf-8"}
+        content = Content(properties, headers, json.dumps([[], {}, {}]).encode())
         envelope = SimpleNamespace(
             **dict.fromkeys(("shard", "id", "queue", "token", "sent_ms", "may_begin"), 1),
             **dict.fromkeys(("revoked", "early", "may_decline", "is_unique", "priority"), 0),
             count=2,
             may_hold=True,
-            payload=b"",
+            payload=encode_content(content),
             detail="",
             exchange="",
             routing_key="",
         )
         delivery = SimpleNamespace(
-            content=Content(properties, headers, json.dumps([[], {}, {}]).encode()),
+            content=content,
             message=envelope,
             queue="tasks",
             count=2,
@@ -156,6 +159,7 @@ class World:
                 crashes=CrashCounter(20),
                 runs_in_process=self.scenario.pool == "green",
                 recent_runs=[],
+                gate=SimpleNamespace(vacate=lambda _: None, return_held=lambda *_: None),
                 consumer=SimpleNamespace(call_soon=partial(self._later, "loop")),
             )
         )
@@ -278,8 +282,8 @@ class World:
 
     # --- the channel and its client -------------------------------------------------------
 
-    connection = broker = results = property(lambda self: self)
-    connected, no_ack_consumers = True, None
+    connection = broker = results = tasks = property(lambda self: self)
+    connected, no_ack_consumers, timeout = True, None, 1
 
     def _record(self, outcome) -> None:
         self.settlements.append((outcome, list(self.stored), bool(self.message.delivery.end)))
@@ -313,6 +317,9 @@ class World:
         self.counters[key] += amount
         return self.counters[key]
 
+    def get(self, key, **options) -> None:
+        """No run has claimed an outcome."""
+
     def delete(self, key, *args, **options) -> None:
         del self.counters[key]
 
@@ -320,11 +327,23 @@ class World:
         if ttl < 1:
             self.delete(key)
 
+    def publish(self, payload, exchange, queue, **options) -> None:
+        assert not self.settlements
+        self.kept.append(queue)
+
+    def size(self, timeout):
+        return SimpleNamespace(keep_ms=0)
+
+    def put(self, key, value, **options) -> None:
+        assert self.kept and not self.settlements
+
     def find_tasks(self, ids):
         return {each: [] for each in ids}
 
     def io_thread(self):
-        return SimpleNamespace(wait_until_sent=lambda: None)
+        """Ignore the deletion of claims after the settlement."""
+        consumers = SimpleNamespace(send_after_settlement=None)
+        return SimpleNamespace(part=lambda _: consumers, submit_later=lambda *_: None)
 
     def start(self, _) -> None:
         pass

@@ -6,6 +6,7 @@ import pytest
 from celery.worker import state as worker_state
 
 from broker.client import Outcome
+from broker.wire.queues import LOST_TASKS
 from tests.kombu_transport.worker.run_orders import ENDS, INTERFERENCES, Scenario, every_order
 
 pytestmark = pytest.mark.slow
@@ -19,12 +20,12 @@ UNDISTURBED = {  # the settlement and the stored state, for each of ACKS
     "write unknown": [(ACK, "FAILURE"), (RELEASE, None), (RELEASE, None)],
     "error": [(ACK, "FAILURE"), (ACK, "FAILURE"), (DROP, "FAILURE")],
     "ignore": [(ACK, None)] * 3,
-    "reject": [(ACK, "FAILURE"), (DROP, "FAILURE"), (DROP, "FAILURE")],
-    "requeue": [(ACK, "FAILURE"), (REQUEUE, None), (REQUEUE, None)],
+    "reject": [(DROP, "FAILURE")] * 3,
+    "requeue": [(DROP, "FAILURE"), (REQUEUE, None), (REQUEUE, None)],
     "hold": [("hold", None)] * 3,
     "interrupted": [(RELEASE, None)] * 3,
     "revoked at a checkpoint": [(ACK, "REVOKED")] * 3,
-    "crash": [(ACK, "FAILURE"), (ACK, "FAILURE"), (REQUEUE, None)],
+    "crash": [(ACK, "FAILURE"), (REQUEUE, None), (REQUEUE, None)],
     "time limit": [(ACK, "FAILURE"), (ACK, "FAILURE"), (REQUEUE, "FAILURE")],
 }
 
@@ -74,4 +75,6 @@ def check(world):
     assert fate == expected
     assert has_record == ((end, settlement) != ("write unknown", RELEASE) and end != "hold")
     assert crashes == ((end, settlement) == ("crash", REQUEUE))
+    is_lost = ack == "early" and end in ("crash", "write unknown", "write rejected")
+    assert world.kept == ([LOST_TASKS] if is_lost else [])
     return "undisturbed"

@@ -55,7 +55,9 @@ class History(NamedTuple):
             self.is_durable or event in DURABLE,
             self.is_adopted or event is Event.ADOPTED,
             self.has_slot and not {Effect.FREE_SLOT, Effect.SETTLE} & set(effects),
-            self.requested or run_states.REQUESTS.get(event),
+            Settlement.DROP
+            if event is Event.DEAD_LETTER
+            else self.requested or run_states.REQUESTS.get(event),
         )
 
 

@@ -56,7 +56,7 @@ def test_running_task_is_not_interrupted() -> None:
 
 
 @pytest.mark.parametrize("is_stopping", [False, True])
-def test_stopping_worker_finishes_half_read_result(monkeypatch, is_stopping):
+def test_half_read_result_is_finished_unless_a_shutdown_will_do_that(monkeypatch, is_stopping):
     monkeypatch.setattr(state, "should_stop", 0 if is_stopping else None)
     body, received = pickle.dumps("result"), []
     reader, writer = socket.socketpair()
@@ -72,4 +72,4 @@ def test_stopping_worker_finishes_half_read_result(monkeypatch, is_stopping):
         steps = finishing_reads(read, None)(
             ResultHandler, lambda *_: None, reader.fileno(), received.append
         )
-        assert (len(list(steps)), received) == (0 if is_stopping else 1, ["result"])
+        assert (len(list(steps)), received) == (1 if is_stopping else 0, ["result"])

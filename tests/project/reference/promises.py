@@ -42,6 +42,10 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/simulation/test_levels.py::test_invariants_hold_under_faults",
             "tests/end_to_end/test_rebuilds.py::test_each_node_in_turn_is_rebuilt_without_a_command",
         ],
+        "A task that is lost with its worker fails, and is [kept]": [
+            "tests/kombu_transport/worker/failures/test_kept_tasks.py::test_task_of_ended_worker_fails_and_is_kept",
+            "tests/kombu_transport/worker/failures/test_kept_tasks.py::test_task_of_killed_process_fails_and_is_kept",
+        ],
         "upgrade without downtime": [
             "tests/upgrade/test_rolling.py::test_tasks_keep_running_during_upgrade_with_deploy_files",
         ],
@@ -85,6 +89,19 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/test_eta.py::test_scheduled_tasks_use_no_worker_memory_or_prefetch_slot",
             "tests/end_to_end/test_dead_letters.py::test_etas_and_ttls_survive_full_cluster_restart",
         ],
+        "never starts a task twice by itself": [
+            "tests/kombu_transport/worker/failures/test_kept_tasks.py::test_task_of_killed_process_fails_and_is_kept",
+            "tests/kombu_transport/interruptions/test_committed_starts.py::test_cut_off_worker_starts_no_prefetched_task",
+            "tests/kombu_transport/worker/failures/test_kept_tasks.py::test_task_of_ended_worker_fails_and_is_kept",
+        ],
+        "A task that is lost with its worker fails": [
+            "tests/kombu_transport/worker/failures/test_kept_tasks.py::test_task_of_killed_process_fails_and_is_kept",
+            "tests/kombu_transport/worker/failures/test_kept_tasks.py::test_task_of_ended_worker_fails_and_is_kept",
+        ],
+        "it runs again instead": [
+            "tests/kombu_transport/lifecycle/test_matrix.py::test_failed_and_crashed_tasks_reach_final_state",
+            "tests/kombu_transport/worker/failures/test_kept_tasks.py::test_late_acknowledged_task_runs_once_more_unless_configured",
+        ],
         "Every task reaches a final state": [
             "tests/kombu_transport/lifecycle/test_matrix.py::test_failed_and_crashed_tasks_reach_final_state",
             "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
@@ -94,11 +111,6 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/chaos/combined/test_combined.py::test_features_keep_their_promises_together_under_faults",
             "tests/kombu_transport/lifecycle/test_matrix.py::test_failed_and_crashed_tasks_reach_final_state",
             "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
-        ],
-        "is marked as failed after about 20 attempts": [
-            "tests/kombu_transport/lifecycle/test_crashes.py::test_default_limit_is_twenty_crashes",
-            "tests/kombu_transport/lifecycle/test_crashes.py::test_task_that_crashes_its_process_becomes_dead_letter",
-            "tests/kombu_transport/lifecycle/test_crashes.py::test_task_that_crashes_its_worker_does_not_fail_prefetched_tasks",
         ],
         "of its chain or chord are queued only once": [
             "tests/kombu_transport/interruptions/test_steps_once.py::test_rest_of_a_chain_runs_once",

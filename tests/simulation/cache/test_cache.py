@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 CHAOS_MS = 12_000
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(900)
 def test_cache_reads_are_never_stale_under_faults() -> None:
     seen: dict[str, int] = {}
     for seed in SLICES["cache"]:

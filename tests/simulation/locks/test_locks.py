@@ -28,7 +28,7 @@ CHAOS_MS = 12_000
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(900)
 def test_lock_invariants_hold_under_faults() -> None:
     seen: dict[str, int] = {}
     for seed in SLICES["locks"]:

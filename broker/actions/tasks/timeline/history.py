@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from math import inf
 from typing import Any, Final, NamedTuple
 
@@ -20,8 +21,10 @@ from broker.actions.tasks.workflow_model.graph import Node
 from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX, chunked, decode_or_none
 from broker.client.tasks.gaps import find_gap
+from broker.client.tasks.kept import find_kept, own_retry_id, read_previews
 from broker.client.tasks.retry import SENT_KEY, Note
 from broker.client.tasks.retry_message import decode_kept_message, retry_id
+from broker.errors import PreconditionFailed
 from broker.task_model.links import UNKNOWN_LINKS, Links, read_links
 from broker.wire.task_ends import RESULT_KEY, RETRIABLE
 from broker.wire.tasks import GoneWorker, TaskFilter
@@ -129,7 +132,7 @@ class HistoryReader:
 
 
 class Failure(NamedTuple):
-    """The message of a failed run, as far as the history has it."""
+    """The message of a failed run, from the history or from the queue that keeps it."""
 
     retry_id: str
     is_kept: bool
@@ -143,13 +146,19 @@ def read_failure(client: Client, line: TaskLine) -> Failure | None:
     wanted = TaskFilter(
         task_id=line.task_id, states=RETRIABLE, since_ms=at_ms, until_ms=at_ms and at_ms + 1
     )
-    for run, kept in client.tasks.kept(wanted):
-        if (content := decode_kept_message(kept)) is None:
-            return Failure(retry_id(run), False, None, UNKNOWN_LINKS)
-        body = json_of(content.body, tuple[Any, Any, Any])
-        links = read_links(content.headers, content.body, content.properties)
-        return Failure(retry_id(run), True, body and body[2], links)
-    return None
+    run, copy = next(client.tasks.kept(wanted), (None, None))
+    content, new_id = decode_kept_message(copy), run and retry_id(run)
+    for task in () if content else find_kept(client, [line.task_id]).values():
+        new_id = new_id or own_retry_id(task.place, task.full_id)
+        with suppress(PreconditionFailed):  # from a node of an earlier release
+            content = next((each for _, each in read_previews(client, [task.place])), None)
+    if not new_id:
+        return None
+    if content is None:
+        return Failure(new_id, False, None, UNKNOWN_LINKS)
+    body = json_of(content.body, tuple[Any, Any, Any])
+    links = read_links(content.headers, content.body, content.properties)
+    return Failure(new_id, True, body and body[2], links)
 
 
 def latest_ended(steps: Iterable[Node]) -> list[Node]:

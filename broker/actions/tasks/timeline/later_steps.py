@@ -21,7 +21,7 @@ from broker.actions.tasks.workflow_model.graph import enclosing_body
 from broker.actions.tasks.workflow_model.steps import Layout, stages_of_followers
 from broker.client import Client
 from broker.client.tasks.retry import read_retry_note
-from broker.client.tasks.retry_effects import UNKNOWN_CHAIN, EffectReader
+from broker.client.tasks.retry_effects import EffectReader
 from broker.task_model.links import Links
 from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import KEPT_BYTES_MAX, Follower
@@ -53,8 +53,7 @@ class RemainderReader:
         links = next((each.links for each in reversed(traces) if each.links), None)
         if not (followers or links) or (task.state in views.FINAL_STATES and not is_stopped):
             return None
-        is_read = is_stopped and self._past.is_kept
-        failure = read_failure(self._client, replace(task, ended_ms=None)) if is_read else None
+        failure = read_failure(self._client, replace(task, ended_ms=None)) if is_stopped else None
         note = failure and read_retry_note(self._client, failure.retry_id)
         layout, retried_as = (
             Layout(links or (failure and failure.embed)),
@@ -92,7 +91,7 @@ class RemainderReader:
         effects = EffectReader(self._client).effects([links])
         if not (effects.errbacks or effects.unknown):
             return ""
-        ran = f"have run ({', '.join(effects.errbacks)})" if effects.errbacks else "are unknown"
+        ran = effects.errback_status()
         return f" Its errbacks {ran} and may have undone the workflow, so it is skipped by default."
 
     def _update_states(self, steps: list[Step], task: TaskLine) -> None:
@@ -125,8 +124,6 @@ class RemainderReader:
             return False, sentence + (" Its dead letter has the next steps." if is_dead else "")
         links, body = failure.links, enclosing_body(task, followers)
         if body and links.is_opaque:
-            if body.header_id != task.group_id:
-                return False, f"A retry continues the chain, but {UNKNOWN_CHAIN}."
             links = Links(chord=body.header_id, body=Links(steps=(body.task,)))
         if warnings := EffectReader(self._client).effects([links]).warnings:
             return False, f"A retry will not complete the workflow: {warnings[0]}."
@@ -141,4 +138,4 @@ def _why_not_kept(task: TaskLine) -> str:
         return "the history does not store the messages of revoked tasks"
     if task.arguments == NOT_KEPT:
         return "keep_arguments=False applies to this task or a later one"
-    return f"the history did not store the message (the limit is {KEPT_BYTES_MAX >> 10} KiB)"
+    return f"its message exceeds the history's limit of {KEPT_BYTES_MAX >> 10} KiB, and is not kept"

@@ -18,7 +18,7 @@ from broker.task_model.followers import followers_in
 from broker.task_model.headers import build_run_record, eta_ms
 from broker.task_model.status import Evidence, Status
 from broker.task_model.task_json import UNREADABLE, decode_task_json
-from broker.wire.queues import FAILED_TASKS, UNROUTABLE_TASKS, MessageView
+from broker.wire.queues import FAILED_TASKS, LOST_TASKS, UNROUTABLE_TASKS, MessageView
 from broker.wire.redaction import redact
 from broker.wire.task_ends import (
     CHORD_ERROR,
@@ -120,6 +120,8 @@ def _note_for(message: MessageView, found: Status) -> str:
         return REASONS.get(message.reason, message.reason)
     if message.queue == UNROUTABLE_TASKS:
         return "it matched no binding and is kept for a redrive"
+    if message.queue == LOST_TASKS:
+        return "it was lost, may have finished, and is kept for a manual retry"
     if message.queue == FAILED_TASKS:
         return "it failed and is kept for a manual retry"
     return f"dead-lettered from queue {message.deaths[0].get('queue')}"

@@ -17,7 +17,7 @@ from broker.actions.tasks.timeline.traces import body_of
 from broker.actions.tasks.timeline.views import UNLOCK
 from broker.client import Client
 from broker.task_model.followers import followers_in
-from broker.wire.queues import MessageView
+from broker.wire.queues import KEPT_QUEUES, MessageView
 from broker.wire.task_ends import sanitize_name
 
 LARGE_MAX: Final = 200
@@ -58,7 +58,7 @@ class QueueScan(QueueReader):
             if self._large <= LARGE_MAX:
                 message = self.with_full_body(message)
         args, _, links = body_of(message) or (None, None, None)
-        if args is None and not group_id:
+        if args is None and not group_id and message.queue not in KEPT_QUEUES:  # those have failed
             self._limits.note_gap(
                 "Some messages are large or not JSON, so any chains at such a step are missing."
             )

@@ -6,15 +6,14 @@ from contextlib import closing
 from math import inf
 from typing import Final
 
-from msgspec.structs import replace
-
 from broker.actions.tasks.stages.reader import WorkflowReader
 from broker.actions.tasks.timeline.history import SearchBudget
 from broker.actions.tasks.workflow_model.graph import Graph
 from broker.actions.tasks.workflow_model.verdict import Verdict as WorkflowVerdict
 from broker.client import Client, TaskRun
-from broker.client.tasks.retry import RUNS_MAX, ProgressReporter, Selection, Verdict, select_retries
-from broker.client.tasks.retry_effects import UNKNOWN_CHAIN, EffectReader
+from broker.client.tasks.failed_runs import ProgressReporter
+from broker.client.tasks.retry import RUNS_MAX, Selection, Verdict, select_retries
+from broker.client.tasks.retry_effects import EffectReader
 from broker.wire.task_ends import EXPECTED, STATE_NAMES, is_failed_body
 from broker.wire.tasks import TaskFilter
 
@@ -40,15 +39,15 @@ def select_steps(
     """
     say("reading the workflow")
     with closing(WorkflowReader(client, id, SearchBudget(inf), RUNS_MAX).read_runs()) as graph:
-        return _select(client, graph, wanted, say)
+        return _select(client, id, graph, wanted, say)
 
 
 def _select(
-    client: Client, graph: Graph, wanted: TaskFilter, say: ProgressReporter
+    client: Client, id: str, graph: Graph, wanted: TaskFilter, say: ProgressReporter
 ) -> tuple[Selection, list[str], dict[str, list[str]]]:
     verdict, traces = WorkflowVerdict(graph), [t for node in graph.nodes for t in node.traces]
     lines, errbacks = [each.line for each in traces], set(verdict.errbacks)
-    roots = {line.root_id for line in lines}
+    roots = {line.root_id for line in lines} or {id}  # only kept tasks may be left of it
     groups = {f.task_id: f.group_id for each in traces for f in each.followers}
     groups |= {line.task_id: line.group_id for line in lines if line.group_id}
     chords: dict[tuple[str, int], str] = {}  #: the chord whose failure each unsent body records
@@ -64,9 +63,7 @@ def _select(
         return bool(group)
 
     since_ms = min((line.ended_ms or line.sent_ms or 0 for line in lines), default=0) - MARGIN_MS
-    chosen = select_retries(
-        client, replace(wanted, since_ms=max(wanted.since_ms, since_ms)), say, is_step
-    )
+    chosen = select_retries(client, wanted, say, is_step, since_ms)
     reader, selected = EffectReader(client), {STATE_NAMES[state] for state in wanted.states}
     warnings = [
         f"step {node.task} {_STOPPED[node.state]}"
@@ -74,6 +71,10 @@ def _select(
         if node.state in _STOPPED and node.state not in selected
     ]
     warnings += [f"step {node.task} {_BLOCKS_CHORD}" for node in verdict.blockers]
+    warnings += [
+        f"step {run.task} was dismissed, so its later steps will not run unless you retry it by ID"
+        for run in chosen.dismissed
+    ]
     repeated = {}
     for run, decision in list(chosen.verdicts.items()):
         node = graph.find(run.task_id)
@@ -87,6 +88,4 @@ def _select(
             repeated[run.new_id] = [
                 each.task for each in graph.sent_after(node) if each.task in run.links.steps
             ]
-            if run.links.is_opaque and node.chord_body and not node.line.group_id:
-                warnings.append(f"step {run.task} {UNKNOWN_CHAIN}")
     return chosen, warnings, repeated

@@ -19,7 +19,7 @@ from broker.task_model.chord_keys import LEADS_TO
 from broker.task_model.links import REPAIRS_PART
 from broker.wire.commands import last_id
 from broker.wire.live_tasks import ChordsQuestion, ScannedChords
-from broker.wire.queues import FAILED_TASKS
+from broker.wire.queues import KEPT_QUEUES
 
 STEP_MESSAGES: Final = 400
 STEP_BYTES: Final = 1 << 20
@@ -62,9 +62,10 @@ def scan_chords(cluster: Cluster, view: View, question: ChordsQuestion) -> Scann
             message = view.message(id)
             size += len(message.payload)
             queues = filter(None, map(cluster.topology.queue_by_id, message.queues))
-            if any(each.vhost == question.vhost and each.name != FAILED_TASKS for each in queues):
+            names = {each.name for each in queues if each.vhost == question.vhost}
+            if names - set(KEPT_QUEUES):  # those tasks have already failed their chords
                 groups.update(_groups_of(message.payload))
-    return ScannedChords(list(groups), high, 2 * span + 1, high == end, cluster.id.hex())
+    return ScannedChords(list(groups), high, 2 * span + 1, high == end)
 
 
 def _groups_of(payload: bytes) -> Iterator[str]:

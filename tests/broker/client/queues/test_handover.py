@@ -364,6 +364,29 @@ def test_started_tasks_keep_their_slots_if_prefetch_is_disabled(processes, backl
     assert len(backlogs) > 1 or pool.window.bounces == 0
 
 
+@pytest.mark.parametrize("shards", [1, 2])
+def test_running_tasks_get_their_slots_back_when_begun_ones_start_to_count(shards) -> None:
+    broker = Broker(shards, prefetch=2)
+    consuming = broker.core.consuming
+    for number in range(shards):
+        broker.consume(number)
+    for _ in range(2):
+        broker.publish(0)
+    broker.settle_down()
+    running, broker.hands = broker.hands, []
+    consuming.settle(running, Outcome.BEGUN)
+    consuming.handover.count_begun(broker.window, True)
+    consuming.set_prefetch(broker.window, 2)
+    for number in range(4):
+        broker.publish(number % shards)
+    for ended, delivery in enumerate(running):
+        broker.settle_down()
+        assert len(broker.hands) == ended
+        consuming.end(delivery)
+    broker.settle_down()
+    assert len(broker.hands) == broker.window.unsettled == 2
+
+
 def test_ordered_queue_keeps_its_rank_when_it_is_consumed_again() -> None:
     pool = Pool(1, 0, 100, is_ordered=True)
     pool.cancel(0)

@@ -143,7 +143,10 @@ def test_lost_workers_are_reported_for_one_hour_even_after_restarts() -> None:
         cluster.start(node)
     cluster.run(100)
     assert texts(cluster) == [
-        "12 running tasks were lost with worker w1@web1 in the last hour.",
+        (
+            "12 running tasks were lost with worker w1@web1 in the last hour. Start a worker for "
+            "queue 'q', where tasks wait to be finalized."
+        ),
         "Worker w2@web2 disconnected unexpectedly in the last hour; 3 tasks were requeued.",
     ]
     assert metric(cluster, "raftmq_worker_gone") == [1, 1]

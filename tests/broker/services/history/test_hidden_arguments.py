@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import zlib
+from functools import partial
+
 import msgspec
 import pytest
 
 from broker import protocol as p
 from broker.services.history import blocks
 from broker.task_model.headers import KEEP_ARGUMENTS, build_run_record
-from broker.wire.erasure import FoundErasable, Source
+from broker.wire.erasure import FoundErasable, Source, Unsearched
 from broker.wire.features import Release
 from broker.wire.hashed_text import HashedText, TextHasher
-from broker.wire.task_ends import RETRIABLE, EndState
+from broker.wire.task_ends import RETRIABLE, EndState, KeptMessage, ResultPlace, with_result_place
 from broker.wire.tasks import FoundTasks, TaskFilter
 from tests.broker.backup.support import restore_cluster, take_backup
 from tests.broker.services.history.erasing import erase, find, live_data
@@ -68,13 +71,27 @@ def test_hidden_run_is_found_and_erased_by_its_words(is_sealed):
     assert_replicas_agree(cluster)
 
 
-def test_retry_message_hides_links_and_addresses_that_are_not_arguments():
+def test_reason_for_ignoring_hides_links_and_addresses_that_are_not_arguments():
     worker = TaskCluster().worker()
     message = f"503 from https://shop.example/reset/{TOKEN}/ for ann@example.org"
-    worker.run([end(state=EndState.RETRY, id="a", arguments="(7,)", error="E", message=message)])
+    worker.run([end(state=EndState.IGNORED, id="a", arguments="(7,)", message=message)])
     (run,) = worker.tasks.runs(TaskFilter())
     assert (run.arguments, run.message) == ("(7,)", "503 from https://shop.example/*** for ***")
     assert erasable(worker, TOKEN) == erasable(worker, "ann@example.org") == {"a"}
+
+
+def test_retry_shows_class_and_status_and_is_found_by_rest_of_its_message():
+    cluster = TaskCluster()
+    worker = cluster.worker()
+    messages = {"a": f"HTTP 503 for /reset/{TOKEN}", "b": "HTTP 503 for Ann", "c": "card 4000-0566"}
+    retry = {"state": EndState.RETRY, "arguments": "(7,)", "error": "OSError"}
+    worker.run([end(id=id, message=text, **retry) for id, text in messages.items()])
+    seal(cluster, worker)
+    causes = worker.tasks.failures(TaskFilter(states=(EndState.RETRY,)))
+    counts = {each.cause: each.count for each in causes}
+    assert counts == {"OSError: status 503 ***": 2, "OSError: ***": 1}
+    assert b"5f0e7c1d" not in live_data(cluster) and b"4000-0566" not in live_data(cluster)
+    assert ids(worker, text=TOKEN) == ["a"] and erasable(worker, "4000-0566") == {"c"}
 
 
 @pytest.mark.parametrize("state", [EndState.SUCCESS, EndState.FAILURE])
@@ -118,6 +135,40 @@ def test_erasure_searches_hashes_of_truncated_arguments_and_counts_partial_runs(
         wanted = TaskFilter(text=text)
         reply = worker.call(lambda seq, wanted=wanted: p.FindErasable(seq, Source.RUNS, wanted))
         assert msgspec.convert(reply, FoundErasable).truncated == {"shop.pay": count}
+    assert_replicas_agree(cluster)
+
+
+@pytest.mark.parametrize("is_sealed", [False, True])
+def test_erasure_searches_compressed_messages_and_counts_unreadable_data(is_sealed, monkeypatch):
+    def failure(id, kind, headers, body):
+        content = p.Content({"content_type": kind}, {"task": "t", **headers}, body)
+        return end(
+            state=EndState.FAILURE, id=id, kept=KeptMessage("", "q", 0, p.encode_content(content))
+        )
+
+    def unsearched():
+        total, after, wanted = Unsearched(), (), TaskFilter(text="absent")
+        while after is not None:
+            build = partial(p.FindErasable, source=Source.RUNS, filter=wanted, after=after)
+            step = msgspec.convert(worker.call(build), FoundErasable)
+            total.add(step.unsearched)
+            after = step.next
+        return total
+
+    monkeypatch.setattr("broker.services.history.erasable.STEP_BYTES", 1)  # stop within blocks
+    cluster = TaskCluster()
+    worker, body = cluster.worker(), zlib.compress(f'[["{TOKEN}"]]'.encode() * 9)
+    gzip = {"compression": "application/x-gzip"}
+    hidden = end(id="result", arguments=MAIL.replace(TOKEN, ""))
+    for runs in (
+        [failure(id, "application/json", gzip, body) for id in "ab"],
+        [failure("sealed", "x/sealed", {}, b"\x01\x02")],
+        [with_result_place(hidden, ResultPlace.UNREADABLE)],
+    ):
+        worker.run(runs + [end(id="other")] * 10 * is_sealed)
+    cluster.run_until(lambda: len(cluster.machine().history.ids) == 3 * is_sealed)
+    assert erasable(worker, TOKEN) == {"a", "b"}
+    assert unsearched() == Unsearched({"shop.pay": 1}, [("shop.pay", "result")])
     assert_replicas_agree(cluster)
 
 

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from broker import protocol as p
-from broker.client.tasks.retry import FailedRun, latest_final_runs
+from broker.client.tasks.failed_runs import FailedRun, latest_final_runs
 from broker.core.shard.contract import Refusal
 from broker.errors import Code
 from broker.services.history import (

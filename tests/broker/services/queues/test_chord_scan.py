@@ -10,7 +10,7 @@ from broker.services.queues.task_list import chords
 from broker.task_model.chord_keys import LEADS_TO
 from broker.task_model.links import REPAIRS_PART
 from broker.wire.live_tasks import ScannedChords
-from broker.wire.queues import FAILED_TASKS
+from broker.wire.queues import FAILED_TASKS, LOST_TASKS
 from tests.broker.services.queues.clusters import RemovalCluster
 
 
@@ -42,8 +42,9 @@ def test_scan_covers_unfinished_tasks_in_any_state():
     shop.send("c", group="paused")
     shop.send("d", group="delayed", options={"not_before_ms": 1 << 50})
     shop.ask(p.PauseQueue, "q", True)
-    shop.ask(p.DeclareQueue, FAILED_TASKS)
-    publish(shop, FAILED_TASKS, p.encode_content(p.Content({}, {"group": "failed"}, b"")))
+    for queue in (FAILED_TASKS, LOST_TASKS):
+        shop.ask(p.DeclareQueue, queue)
+        publish(shop, queue, p.encode_content(p.Content({}, {"group": "failed"}, b"")))
     for later in (["later"], 5):
         publish(shop, "q", p.encode_content(p.Content({LEADS_TO: later}, {"group": [1]}, b"")))
     publish(shop, "q", b"\xc1")

@@ -158,7 +158,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @precondition(lambda self: any(m.holder for m in self.model.messages))
     @rule(
         data=st.data(),
-        outcome=st.sampled_from(c.Outcome),
+        outcome=st.sampled_from([each for each in c.Outcome if each < c.Outcome.MARK]),
         session=st.sampled_from(SESSIONS),
         queue=st.sampled_from(QUEUES),
     )

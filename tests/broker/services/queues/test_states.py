@@ -20,9 +20,11 @@ from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import command_id
+from broker.wire.features import Release
 from broker.wire.queues import ENDS_TASKS_LOGGED, Reason, Transfer
 from broker.wire.queues import MessageState as State
 from broker.wire.settings import Overflow, QueueSettings
+from tests.broker.services.queues.machines import STARTS
 from tests.broker.services.queues.states_model import Consumer, Message, Model
 from tests.support.long_variants import long_variant
 
@@ -47,7 +49,9 @@ queues = st.sampled_from(QUEUES)
 
 
 def machine() -> ShardMachine:
-    return ShardMachine(MACHINES, shard=1, shards=2, limits=Limits(), place=lambda vhost, name: 1)
+    made = ShardMachine(MACHINES, shard=1, shards=2, limits=Limits(), place=lambda vhost, name: 1)
+    made.features = Release.V0_6
+    return made
 
 
 class StatesAgainstModel(RuleBasedStateMachine):
@@ -224,8 +228,8 @@ class StatesAgainstModel(RuleBasedStateMachine):
                     model.die(m, Reason.DELIVERY_LIMIT)
                 else:
                     model.vanish(m)
-            elif outcome is c.Outcome.BEGUN:
-                m.holder = (session, -2)
+            elif outcome in STARTS:
+                m.holder = (session, -1 if outcome is c.Outcome.UNMARK else -2)
             elif outcome is c.Outcome.DROP and not m.revoked:
                 model.die(m, Reason.REJECTED)
             else:

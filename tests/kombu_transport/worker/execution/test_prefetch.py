@@ -1,4 +1,4 @@
-"""Tests of read-ahead, queue order and `worker_disable_prefetch` with real workers."""
+"""Tests of read-ahead, the reserve, queue order and `worker_disable_prefetch` with real workers."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from kombu.pools import reset
 
 from broker.client import Client
 from kombu_transport.app.settings import SAFE_SETTINGS
+from kombu_transport.worker.execution.reserve import SHORT_RUNS
 from tests.kombu_transport.worker import prefetch_app as tasks
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import eventually
@@ -167,7 +168,7 @@ def test_priority_strategy_drains_queues_in_listed_order(single, client, tmp_pat
     path, expected = tmp_path / "lines", [queue for queue in "zam" for _ in range(10)]
     for queue in reversed(expected):
         tasks.work.apply_async((str(path), queue), queue=queue)
-    settings = {**SAFE_SETTINGS, "broker_transport_options": {"queue_order_strategy": "priority"}}
+    settings = {"broker_transport_options": {"queue_order_strategy": "priority"}}
     with running(single, tmp_path, "z,a,m", settings):
         assert [line[0] for line in wait_for_runs(path, 30)] == expected
 
@@ -183,3 +184,111 @@ def test_busy_worker_takes_no_task_if_prefetch_is_disabled(single, client, tmp_p
         with running(single, tmp_path, pool, settings, name=f"idle-{pool}"):
             assert [line[0] for line in wait_for_runs(path, 5)] == list("01234")
         assert "worker_disable_prefetch" not in busy.log()
+
+
+# --- Celery's default prefetch ------------------------------------------------------------
+
+STOCK, LATE = {}, {"task_acks_late": True}
+MODES = [
+    pytest.param(pool, settings, id=f"{pool}-{name}", marks=[pytest.mark.long] * is_long)
+    for pool, name, settings, is_long in [
+        ("prefork", "stock", STOCK, False),
+        ("prefork", "late", LATE, True),
+        ("threads", "stock", STOCK, True),
+        ("threads", "late", LATE, False),
+        ("gevent", "stock", STOCK, True),
+        ("gevent", "late", LATE, True),
+        ("solo", "stock", STOCK, True),
+        ("solo", "late", LATE, True),
+    ]
+]
+
+
+@pytest.fixture
+def path(client, tmp_path):
+    """The file of the test's runs. Its queue has the name of the file."""
+    return tmp_path / tmp_path.name
+
+
+def send(path, names, seconds=0.0, key=None, **options):
+    headers = {} if key is None else {"x-key": key}
+    for name in names:
+        tasks.work.apply_async(
+            (str(path), name, seconds),
+            queue=path.name,
+            headers=headers,
+            ignore_result=True,
+            **options,
+        )
+
+
+def run_names(path, count):
+    return [line[0] for line in wait_for_runs(path, count)]
+
+
+def wait_for_in_flight(single, path, count):
+    eventually(lambda: single.queue(path.name).checked_out == count, SOON_S, f"{count} in flight")
+
+
+@pytest.mark.parametrize(("pool", "settings"), MODES)
+def test_tenant_and_urgent_task_do_not_wait_behind_reserved_tasks(single, path, pool, settings):
+    send(path, range(8), 1.0, key="large")
+    with running(single, path.parent, path.name, settings, pool=pool):
+        wait_for_runs(path, 2)
+        send(path, ["small"], key="small")
+        send(path, ["urgent"], key="large", priority=9)
+        sent = len(lines_of(path))
+        order = run_names(path, sent + 3)
+    assert max(order.index("urgent"), order.index("small")) <= sent + 2
+    assert [name for name in order if name.isdigit()][:2] == ["0", "1"]
+
+
+@pytest.mark.parametrize(("pool", "settings"), MODES[:6])
+def test_busy_worker_leaves_a_running_limit_to_others(single, client, path, pool, settings):
+    client.set_policy(path.name, f"^{path.name}$", {"running": 2})
+    send(path, range(3), 60)
+    with running(single, path.parent, path.name, settings, pool=pool):
+        wait_for_runs(path, 1)
+        wait_for_in_flight(single, path, 1)
+        with running(single, path.parent, path.name, settings, name="idle"):
+            assert run_names(path, 2) == ["0", "1"]
+            assert single.queue(path.name).ready == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("settings", [STOCK, LATE])
+def test_paused_task_is_returned_by_a_busy_worker(single, client, path, settings):
+    send(path, range(4), 60)
+    with running(single, path.parent, path.name, settings):
+        wait_for_in_flight(single, path, 4)
+        client.pause_queue(path.name)
+        wait_for_in_flight(single, path, 1)
+        assert single.queue(path.name).ready == 3
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("pool", "settings"), MODES[:6])
+def test_worker_reserves_again_once_runs_are_short(single, path, pool, settings):
+    def prefetch():
+        (stats,) = tasks.app.control.inspect([f"{path.name}@test"], limit=1).stats().values()
+        return stats["prefetch_count"]
+
+    send(path, ["long"], 2, key="a")
+    send(path, range(4), key="a")
+    with running(single, path.parent, path.name, settings, pool=pool):
+        wait_for_runs(path, 5)
+        assert prefetch() == 1
+        send(path, range(4, 4 * SHORT_RUNS), key="a")
+        assert run_names(path, 4 * SHORT_RUNS + 1) == ["long", *map(str, range(4 * SHORT_RUNS))]
+        eventually(lambda: prefetch() == 4, SOON_S, "the default prefetch")
+
+
+@pytest.mark.parametrize(("pool", "settings"), MODES)
+def test_hold_stops_the_reserved_tasks_of_its_key(single, path, pool, settings):
+    for name in range(8):
+        tasks.throttled.apply_async((str(path), name), queue=path.name, headers={"x-key": "a"})
+    send(path, ["other"], key="b")
+    with running(single, path.parent, path.name, settings, pool=pool):
+        wait_for_runs(path, 2)
+        wait_for_in_flight(single, path, 0)
+        assert sorted(run_names(path, 2)) == ["0", "other"]

@@ -34,7 +34,15 @@ from kombu_transport.worker.step_keys import message_key
 
 ENDINGS = (EndState.SUCCESS, EndState.FAILURE, EndState.RETRY)
 VALUE = (b"", "", "")
-BROKER_READS = (Read.CLAIM, Read.CLAIM_LOSS, Read.HAS_OTHER_MESSAGE, Read.NEXT_STEP_STATE)
+BROKER_READS = (
+    Read.OUTCOME_FROM_NEXT_STEP,
+    Read.CLAIM,
+    Read.CLAIM_LOSS,
+    Read.HAS_OTHER_MESSAGE,
+    Read.HAS_QUEUED_CONTINUATION,
+    Read.HAS_RETRY_RUN,
+    Read.NEXT_STEP_STATE,
+)
 """These use the session that has received the message, so they fail once it has ended."""
 
 
@@ -81,6 +89,7 @@ def _deliver(scenario: Scenario, token: int, ending: EndState):
         is_guarded=scenario.is_guarded,
         is_late=scenario.is_late,
         is_part=scenario.is_part,
+        has_links=True,
         deliveries=token,
     )
     may_run = token == 1 or (scenario.is_late and not (yield from decision.has_ended(facts)))
@@ -89,6 +98,8 @@ def _deliver(scenario: Scenario, token: int, ending: EndState):
     plan = yield from decision.decide(facts)
     for step in plan.steps:
         yield from _carry_out(step, plan.outcome, scenario)
+    if plan.outcome.state == "FAILURE":
+        yield "do", "keep"
     assert plan.settle in (Settle.REMOVE, Settle.REQUEUE)
     yield "settle", plan.settle is Settle.REMOVE, PlanStep.RELEASE_CLAIM in plan.steps
 
@@ -119,10 +130,11 @@ def _run(scenario: Scenario, token: int, ending: EndState):
 
 
 def _carry_out(step: PlanStep, outcome: TaskOutcome, scenario: Scenario):
-    if step is PlanStep.STORE:
+    stores = step in (PlanStep.STORE, PlanStep.STORE_ALONE)
+    if stores:
         yield "store", outcome.state
-    if step in (PlanStep.STORE, PlanStep.COUNT) and scenario.is_part:
-        yield "do", "count"
+    if (stores or step is PlanStep.COUNT) and scenario.is_part:
+        yield "do", "count loss" if outcome.end is EndState.LOST else "count"
     if step in (PlanStep.STORE, PlanStep.FAIL_REST) and outcome.state == "FAILURE":
         yield "do", "fail the rest"
     if step in _ACTIONS:
@@ -133,6 +145,7 @@ _ACTIONS = {
     PlanStep.SEND_SUCCESSORS: "successors",
     PlanStep.SEND_CLAIMED: "retry",
     PlanStep.CALL_ERRBACKS: "errbacks",
+    PlanStep.REPAIR_CHORDS: "repair",
 }
 
 
@@ -173,7 +186,7 @@ def _apply(scenario: Scenario, cluster: Cluster, actor: Actor, operation, has_me
     match operation:
         case ("begin",):
             winner = _claim(cluster.claims, actor.token, None)[1]
-            is_known = scenario.backend.names_runs and cluster.state == "SUCCESS"
+            is_known = scenario.backend.names_runs and cluster.state in ("SUCCESS", "FAILURE")
             has_ended = is_known or (winner is not None and not winner.is_lost)
             return cluster._replace(needless_runs=cluster.needless_runs + has_ended), None
         case ("claim", claim):
@@ -216,8 +229,11 @@ def _read(scenario: Scenario, cluster: Cluster, actor: Actor, read: Read):
             return Stored(TaskOutcome(cluster.state), origin)
         case Read.RESULT:
             return Stored()
-        case Read.HAS_OTHER_MESSAGE:
+        case Read.HAS_OTHER_MESSAGE | Read.HAS_QUEUED_CONTINUATION | Read.HAS_RETRY_RUN:
             return "retry" in cluster.done
+        case Read.OUTCOME_FROM_NEXT_STEP:
+            has_sent = "successors" in cluster.done
+            return TaskOutcome("SUCCESS", end=EndState.SUCCESS) if has_sent else None
         case Read.NEXT_STEP_STATE:
             return "RECEIVED" if "successors" in cluster.done else "PENDING"
     assert read in (Read.ADOPT_RUN, Read.RECENT_END, Read.RUNS_ELSEWHERE)

@@ -13,6 +13,11 @@ def step(**options):
     return {"task": "step", "kwargs": {}, "options": {"task_id": "id", **options}}
 
 
+def nested(kind, member, **options):
+    inner = {"body": member} if kind == "chord" else {"tasks": [member]}
+    return {**step(**options), "subtask_type": kind, "kwargs": inner}
+
+
 BODY = step(link_error=[step()])
 
 
@@ -27,6 +32,13 @@ BODY = step(link_error=[step()])
         ({"chord": BODY}, True, False),
         ({"chord": BODY}, False, True),
         ({"chain": [step(chord=BODY)]}, True, True),
+        ({"chain": [step(chord=step(chord=BODY))]}, True, True),
+        ({"chain": [step(chord=step(chain=[BODY]))]}, True, False),
+        ({"chord": nested("group", BODY)}, False, True),
+        ({"chord": nested("group", nested("chord", BODY))}, False, True),
+        ({"chord": nested("group", nested("chain", step(), link_error=[step()]))}, False, True),
+        ({"chord": nested("group", nested("chain", BODY))}, False, False),
+        ({"chord": nested("chain", BODY)}, False, False),
         ({"chain": 7}, True, False),
         ({"chord": {"task": "without options"}}, False, False),
     ],

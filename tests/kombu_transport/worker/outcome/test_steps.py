@@ -275,6 +275,31 @@ def test_different_replacement_is_sent_whole_and_a_loop_continues(sender):
         (properties,) = [each.properties for each in sender.take()]
 
 
+@pytest.mark.parametrize("length", [1, 3])
+def test_steps_that_share_the_id_of_a_replaced_task_all_run(sender, length):
+    def steps(count):
+        return [sender.task.si().set(task_id=sender.queue) for _ in range(count)]
+
+    sender.run(lambda task: task.replace(chain(*steps(length), app=task.app)), chain=steps(3))
+    continues = []
+    while sent := sender.take():
+        (message,) = sent
+        continues.append(CALL_PROPERTY in message.properties)
+        sender.run(**message.decode()[2], message=1 + len(continues), properties=message.properties)
+    assert continues == [*[False] * (length - 1), True, False, False, False]
+
+
+def test_stamped_replacement_is_completed(sender):
+    def fan_out(task):
+        parts = group(map(sender.step, "abc"), app=sender.app)
+        parts.stamp(trace=uuid.uuid4().hex)
+        return task.replace(parts)
+
+    sender.run(fan_out, crash_at=2)
+    sender.run(fan_out)
+    assert sender.names() == ["a", "b", "c"]
+
+
 def test_step_outlasts_the_window_that_its_worker_asks_for(sender, monkeypatch):
     """With the real window of ten minutes, this is an hour without workers."""
     monkeypatch.setattr("kombu_transport.publishing.task_call.STEP_WINDOW_MS", 50)

@@ -19,6 +19,7 @@ from broker.client import Client, TaskFilter, TaskRun
 from broker.client.tasks.erase import erase_runs
 from broker.errors import ConfigError, PreconditionFailed
 from kombu_transport.config.options import parse
+from tests.bench.redis_server import redis_is_installed, redis_server
 from tests.end_to_end.queries import raftmq, read
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually
@@ -92,7 +93,7 @@ def test_successful_run_hides_unnamed_secret_and_is_erased_by_it(
     result = app.send_task("mail", (4711, "ann@example.org"), {"body": link}, queue=queue)
     assert [(run.state, run.arguments, run.message) for run in runs_of(client, result.id, 2)] == [
         ("success", "(4711, '***') {'body': '***'}", ""),
-        ("retry", "(4711, '***') {'body': '***'}", "cannot send ***"),
+        ("retry", "(4711, '***') {'body': '***'}", "***"),
     ]
     for view in ("", "/story", "/stages"):
         assert token not in str(read(single.nodes[0], f"/tasks/{result.id}{view}"))
@@ -151,14 +152,64 @@ def test_erasure_reports_run_with_arguments_beyond_limit(
     assert not erase_runs(client, TaskFilter(text="lee@example.com")).remaining.truncated_runs
 
 
-def test_erasure_without_results_names_other_backends(
+def erase(cluster: Cluster, *words: str, code: int = 0) -> str:
+    return raftmq(cluster, "task", "erase", *words, "--yes", code=code, text=True)
+
+
+def test_erasure_of_run_without_result_is_complete(
     app: Celery, client: Client, single: Cluster, queue: str
 ) -> None:
-    for is_ignored in (True, False):
-        sent = app.send_task("store", ("rita@example.com",), queue=queue, ignore_result=is_ignored)
-        runs_of(client, sent.id)
-        output = raftmq(single, "task", "erase", "rita@example.com", "--yes", text=True)
-        assert ("another result backend" in output) == is_ignored
+    sent = app.send_task("store", ("rita@example.com",), queue=queue, ignore_result=True)
+    runs_of(client, sent.id)
+    assert erase(single, "rita@example.com").startswith("erased 1 run (1 store)\nto remove")
+
+
+@pytest.mark.skipif(not redis_is_installed(), reason="needs Redis")
+def test_erasure_lists_results_in_another_backend(
+    app: Celery, client: Client, single: Cluster, tmp_path: Path
+) -> None:
+    with (
+        redis_server(tmp_path / "data", durable=False) as redis,
+        Celery(backend=redis, set_as_current=False) as reader,
+        worker_of(single, tmp_path, "redis", "solo", result_backend=redis),
+    ):
+        stored, ignored = (
+            app.send_task("store", ("sam@example.com",), queue="redis", ignore_result=flag).id
+            for flag in (False, True)
+        )
+        assert runs_of(client, stored) and runs_of(client, ignored)
+        output = erase(single, "sam@example.com", code=1)
+        assert "erased 2 runs" in output and stored in output and ignored not in output
+        assert reader.AsyncResult(stored).state == "SUCCESS"
+    erase(single, "sam@example.com")
+
+
+def test_erasure_finds_compressed_result_and_stored_message(
+    app: Celery, client: Client, single: Cluster, tmp_path: Path
+) -> None:
+    with worker_of(single, tmp_path, "zipped", "solo", result_compression="gzip"):
+        ids = [app.send_task("look_up", (user,), queue="zipped").id for user in (1, 2)]
+        options = {"argsrepr": "(...)", "compression": "zstd", "queue": "zipped"}
+        ids.append(
+            app.send_task("login", ("fail", "pw", {"to": "user1@example.net"}), **options).id
+        )
+        assert all(runs_of(client, id) for id in ids)
+    assert "erased 1 run (1 login), 2 results\n" in erase(single, "user1@example.net")
+    assert [app.AsyncResult(id).state for id in ids] == ["PENDING", "SUCCESS", "PENDING"]
+
+
+def test_erasure_reports_encrypted_results_until_they_are_gone(
+    app: Celery, client: Client, single: Cluster, tmp_path: Path
+) -> None:
+    settings = {"result_serializer": "sealed", "result_accept_content": ["sealed"]}
+    with worker_of(single, tmp_path, "sealed", "solo", **settings):
+        ids = [app.send_task("look_up", (user,), queue="sealed").id for user in (3, 4)]
+        assert all(runs_of(client, id) for id in ids)
+    client.results.delete(f"celery-task-meta-{ids[1]}")  # as if it had expired
+    output = erase(single, "user3@example.net", code=1)
+    assert "not searched: 1 encrypted or unreadable result of 'look_up'" in output
+    assert "1 result" in erase(single, "--task-id", ids[0])
+    erase(single, "user3@example.net")
 
 
 def test_extended_result_does_not_show_hidden_arguments(
@@ -198,7 +249,7 @@ def test_secret_is_masked_in_retries_and_task_can_be_rerun(
 ) -> None:
     id = app.send_task("login", ("retry", SECRET), queue=queue).id
     runs = runs_of(client, id, 2)
-    shown = [("('retry', '***')", "cannot use ***"), ("('***', '***')", "cannot use ***")]
+    shown = [("('retry', '***')", "cannot use ***"), ("('***', '***')", "***")]
     assert [(run.arguments, run.message) for run in runs] == shown
     new_id = retry_task(client, id, Again(), "test").task_id
     assert [(run.arguments, run.message) for run in runs_of(client, new_id, 2)] == shown

@@ -111,7 +111,7 @@ def test_every_run_outcome_is_recorded(
     assert runs["odd"][0].message.startswith("caf\\udce9xxx")
     assert runs["api"][0].error == "ApiError" and runs["api"][0].can_run_again
     retried = next(run for run in runs["retry"] if run.state == "retry")
-    assert (retried.error, retried.message) == ("TimeoutError", "the bank is slow")
+    assert (retried.error, retried.message) == ("TimeoutError", "***")
     assert (runs["unknown"][0].error, runs["expired"][0].message) == ("NotRegistered", "expired")
     ((_, kept),) = client.tasks.kept(TaskFilter(task_id=failed.task_id))
     assert decode_content(kept.payload).headers["id"] == failed.task_id

@@ -120,6 +120,9 @@ tests:
       - {series: 'raftmq_queue_messages{job="a",queue="celery.failed",state="ready"}', values: "1x30"}
       - {series: 'raftmq_queue_consumers{job="a",queue="celery.failed"}', values: "0x30"}
       - {series: 'raftmq_queue_oldest_message_age_seconds{job="a",queue="celery.failed"}', values: "4000x30"}
+      - {series: 'raftmq_queue_messages{job="a",queue="celery.lost",state="ready"}', values: "1x30"}
+      - {series: 'raftmq_queue_consumers{job="a",queue="celery.lost"}', values: "0x30"}
+      - {series: 'raftmq_queue_oldest_message_age_seconds{job="a",queue="celery.lost"}', values: "4000x30"}
       - {series: 'raftmq_queue_messages{job="a",queue="celery.unroutable",state="ready"}', values: "1x30"}
       - {series: 'raftmq_queue_consumers{job="a",queue="celery.unroutable"}', values: "0x30"}
       - {series: 'raftmq_queue_oldest_message_age_seconds{job="a",queue="celery.unroutable"}', values: "4000x30"}
@@ -129,4 +132,5 @@ tests:
         exp_samples:
           - {labels: '{alertname="RaftMQQueueWaits", queue="mail"}', value: 1}
           - {labels: '{alertname="RaftMQQueueWithoutConsumers", queue="mail"}', value: 1}
+          - {labels: '{alertname="RaftMQLostTasksKept", queue="celery.lost"}', value: 1}
           - {labels: '{alertname="RaftMQTasksUnroutable", queue="celery.unroutable"}', value: 1}

@@ -18,12 +18,13 @@ from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
 from broker.wire.commands import Outcome, command_id
+from broker.wire.features import Release
 from broker.wire.key_limits import NO_LIMITS, KeyLimits, Rate
 from broker.wire.keys import KEY_LOGGED, KeySettings
 from broker.wire.queues import AWAITED
 from broker.wire.settings import QueueSettings
 from tests.broker.services.queues.fairness.model import Message, Model
-from tests.broker.services.queues.machines import machine
+from tests.broker.services.queues.machines import STARTS, machine
 from tests.support.long_variants import long_variant
 
 pytestmark = pytest.mark.slow
@@ -42,6 +43,7 @@ class KeysAgree(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.shard, self.model = machine(), Model()
+        self.shard.features = Release.V0_6
         self.seqs, self.sessions = count(1), count(10)
         self.model.now = 1000
 
@@ -123,13 +125,16 @@ class KeysAgree(RuleBasedStateMachine):
         self.apply(c.Tick())
 
     @precondition(lambda self: self.model.out)
-    @rule(pick=picks, outcome=st.sampled_from([*Outcome, Outcome.ACK, Outcome.BEGUN]))
+    @rule(
+        pick=picks, outcome=st.sampled_from([*sorted({*Outcome} - {Outcome.UNMARK}), Outcome.ACK])
+    )
     def settle(self, pick: int, outcome: Outcome) -> None:
         model, message = self.begin_entry(), self.held(pick)
         command = c.Settle(*self.head(message.session), QUEUE, outcome, (message.id, message.id))
-        if outcome is Outcome.BEGUN:
+        if outcome in STARTS:
             message.has_begun = True
-            model.start(message)
+            if outcome is Outcome.BEGUN:
+                model.start(message)
             model.line_up(message.session)
         elif outcome is Outcome.RELEASE:
             message.count -= 1

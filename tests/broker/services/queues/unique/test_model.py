@@ -14,6 +14,7 @@ from broker.wire import effects as e
 from broker.wire.commands import Outcome
 from broker.wire.queues import Ending
 from broker.wire.unique import CallKind
+from tests.broker.services.queues.machines import STARTS
 from tests.broker.services.queues.unique.harness import PUBLISHER, QUEUE, UniqueShard
 from tests.broker.services.queues.unique.model import Model, Terms
 from tests.support.long_variants import long_variant
@@ -99,12 +100,12 @@ class UniqueTasksAgree(RuleBasedStateMachine):
     def settle(self, pick: int, outcome: Outcome) -> None:
         running = self.model.running
         unique = list(running)[pick % len(running)]
-        outcomes = (outcome, Outcome.ENDED) if outcome is Outcome.BEGUN else (outcome,)
+        outcomes = (outcome, Outcome.ENDED) if outcome in STARTS else (outcome,)
         ids = (running[unique][0],)
         for each in outcomes:
             if each in (Outcome.REQUEUE, Outcome.RELEASE):
                 self.model.requeue(unique)
-            elif each is not Outcome.BEGUN:
+            elif each not in STARTS:
                 del running[unique]
             self.apply(c.Settle(*self.queue.head(self.session), QUEUE, each, ids))
 

@@ -13,6 +13,7 @@ from broker.wire.keys import KEY_LOGGED
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, Ending, MessageState, Reason
 from broker.wire.settings import Overflow, QueueSettings
 from broker.wire.unique import CallKind
+from tests.broker.services.queues.machines import STARTS
 from tests.broker.services.queues.unique.harness import PUBLISHER, QUEUE, UniqueShard
 
 SETTINGS: dict[str, list[Any]] = {
@@ -72,7 +73,7 @@ class Walk:
             return self.draw_call(offset)
         if roll < 0.68 and queue.out:
             one, outcome = random.choice(queue.out), random.choice(list(Outcome))
-            if outcome is not Outcome.BEGUN:
+            if outcome not in STARTS:
                 queue.out.remove(one)
             if outcome is Outcome.RELEASE and random.random() < 0.5:
                 return c.Hold(*queue.head(one.session), QUEUE, one.id, one.token, 50)
