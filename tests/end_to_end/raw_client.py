@@ -14,6 +14,8 @@ import zmq
 from broker import protocol
 
 WAIT_MS = 5000
+RESPONSE_S = 30.0
+"""A response can follow hundreds of operations that were sent without waiting."""
 
 
 def hello(**changes: object) -> protocol.Hello:
@@ -74,7 +76,7 @@ class RawClient:
     def open_session(self, **changes: object) -> protocol.Welcome:
         """Open a session."""
         self.send_operations(hello(**changes))
-        deadline = time.monotonic() + WAIT_MS / 1000
+        deadline = time.monotonic() + RESPONSE_S
         while time.monotonic() < deadline:
             for answer in self.answers():
                 if isinstance(answer, protocol.Welcome):
@@ -87,7 +89,7 @@ class RawClient:
         self.send_operations(operation)
         seq = getattr(operation, "seq", None)
         others: list[protocol.AnyAnswer] = []
-        deadline = time.monotonic() + WAIT_MS / 1000
+        deadline = time.monotonic() + RESPONSE_S
         while time.monotonic() < deadline:
             for answer in self.answers():
                 if isinstance(answer, protocol.Confirmed) and seq in answer.seqs:

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client, Delivery
+from broker.client.session.dialer import Dialer
 from broker.errors import NotFound
 from tests.support.cluster import Cluster, ClusterNode, eventually, python_environment
 from tests.support.commands import raftmq
@@ -80,20 +81,18 @@ def set_limit(cluster: Cluster, change: str) -> None:
 
 
 def move_to(cluster: Cluster, clients: list[Client], to: ClusterNode) -> None:
-    """Kill and restart the other nodes until all clients are connected to `to`."""
-    for _ in range(8):
-        if all(client.node == to.id for client in clients):
-            return
-        for client in clients:  # hide the other nodes until the clients have connected
-            client.io_thread()._dialer.nodes = [to.address]
+    """Restart the other nodes, and let the clients reconnect only to `to`."""
+    choose = Dialer.next
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Dialer, "next", lambda dialer: choose(dialer) and to.address)
         for other in cluster.nodes:
             if other is not to:
                 cluster.kill(other)
-        cluster.start()
-        cluster.wait_ready(40.0)
+                cluster.restart(other)
+                cluster.wait_ready(40.0)
         for client in clients:
             client.declare_queue("work", timeout=20)
-    raise AssertionError(f"the clients do not come to {to.id}")
+    assert {client.node for client in clients} == {to.id}
 
 
 def churn(cluster: Cluster, absent: ClusterNode, end: int) -> None:

@@ -42,6 +42,7 @@ POLL_S_MAX = 0.25
 """Maximum polling interval. Long waits back off, because a poll may query all nodes."""
 READY_S = 60.0
 """Startup timeout. A node starts in 1 s, or 20 s if ten others share the same two cores."""
+RESPONSE_S = 10.0
 QUICK_ELECTION = {"RAFTMQ_ELECTION_TICKS": "5"}
 """Saves about a second at each start of a test's single node, which has no peers to wait for."""
 NODES = Starter("broker.cli", "broker.server.process", "broker.http.app", "uvloop")
@@ -115,7 +116,7 @@ class ClusterNode:
         """Return the node's output across all restarts."""
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
-    def http(self, path: str, timeout_s: float = 2.0) -> tuple[int, bytes]:
+    def http(self, path: str, timeout_s: float = RESPONSE_S) -> tuple[int, bytes]:
         """Send a GET and return (status, body). The status is 0 if there is no response."""
         try:
             asked = urllib.request.Request(self.http_url + path, headers=self._login())
@@ -366,20 +367,29 @@ class Cluster:
 
     def queue(self, name: str, vhost: str = "/", timeout_s: float = 10.0) -> QueueStatus:
         """Wait for a queue and its shard's leader, and return that leader's view of it."""
+        seen: dict[str, object] = {}
 
         def find() -> QueueStatus | None:
             best: tuple[int, QueueStatus] | None = None
             for node in self.responsive:
-                with contextlib.suppress(ClusterError):
+                try:
                     status = self.status(node)
-                    led = {view.shard: view.term for view in status.shards if view.role == "leader"}
-                    for queue in status.queues:
-                        if (queue.name, queue.vhost) == (name, vhost) and queue.shard in led:
-                            term = led[queue.shard]
-                            best = max(best or (0, queue), (term, queue), key=lambda x: x[0])
+                except ClusterError as error:
+                    seen[node.id] = error
+                    continue
+                seen[node.id] = [view.role for view in status.shards]
+                led = {view.shard: view.term for view in status.shards if view.role == "leader"}
+                for queue in status.queues:
+                    if (queue.name, queue.vhost) == (name, vhost) and queue.shard in led:
+                        term = led[queue.shard]
+                        best = max(best or (0, queue), (term, queue), key=lambda x: x[0])
             return best[1] if best else None
 
-        found = eventually(find, timeout_s, f"a queue {name!r} and its leader")
+        try:
+            found = eventually(find, timeout_s, f"a queue {name!r} and its leader")
+        except ClusterError as error:
+            error.add_note(f"the nodes' last responses: {seen}")
+            raise
         assert found is not None
         return found
 

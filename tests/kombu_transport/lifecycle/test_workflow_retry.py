@@ -242,6 +242,7 @@ def test_retry_names_exactly_the_errbacks_that_ran(shop, errback):
         shop.run(build(shop.price.si, shop.double.s, shop.total.s, getattr(shop, errback)()))
         for _ in range(2):  # the message of a retry no longer contains its chord
             done = shop.retry("--task-id", failures(shop.client)[0].task_id, *CONFIRMED, "--json")
+            assert done.stdout.startswith("{"), (shape, done.output, done.exception)
             effects = json.loads(done.stdout)["effects"]
             assert (set(effects["errbacks"]), effects["unknown"]) == (shop.called, 0), shape
             assert list(effects["next_steps"]) == [f"lifecycle.{e}" for e in steps.split()], shape
