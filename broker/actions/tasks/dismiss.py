@@ -13,6 +13,7 @@ from broker.actions.action import Action, Plan, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
 from broker.actions.messages_as_text import not_found_text
 from broker.actions.shell_words import command_line
+from broker.actions.tasks.retry_as_text import awaiting_worker_lines
 from broker.actions.tasks.revoke import link_lines
 from broker.errors import ConfigError, PreconditionFailed
 from broker.task_model.headers import listed_task_name
@@ -20,7 +21,7 @@ from broker.wire import queues as wire
 from broker.wire.access import Role
 from broker.wire.queues import LOST_OUTCOME, LOST_TASKS
 from broker.wire.status import count_text, excerpt, printable
-from broker.wire.tasks import matches_task_name
+from broker.wire.tasks import TaskFilter, matches_task_name
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -44,9 +45,10 @@ class DismissedView(msgspec.Struct, frozen=True, kw_only=True):
     successors: dict[str, int]  #: how many steps of each name will not run
     unknown: int  #: tasks whose successors could not be read
     not_found: list[str]  #: IDs that have no message
-    incomplete: bool  #: `in_flight` is not 0, or `not_found` is not empty
+    incomplete: bool  #: `in_flight` is not 0, or `not_found` or `awaiting_worker` is not empty
     lost: dict[str, int] = {}  #: the part of `removed` that was kept in `celery.lost`, by task name
     through: str = ""  #: with `lost`, pass this after a dry run to dismiss no additional tasks
+    awaiting_worker: list[str] = []  #: queues with lost tasks that a worker has yet to keep
 
 
 class DismissTasks(Action):
@@ -104,7 +106,8 @@ class DismissTasks(Action):
         shown = msgspec.structs.asdict(seen)
         if self.lost and not seen.removed:
             text = f"nothing to dismiss: no task in {LOST_TASKS} matches"
-            return Plan(text, shown, is_noop=True, is_incomplete=seen.incomplete)
+            notes = tuple(awaiting_worker_lines(seen.awaiting_worker))
+            return Plan(text, shown, is_noop=True, notes=notes, is_incomplete=seen.incomplete)
         if self.lost or (seen.lost and sum(seen.lost.values()) == seen.removed + seen.in_flight):
             # Spare the tasks that are lost or sent again during the confirmation prompt.
             self.lost, self.through = True, seen.through
@@ -133,25 +136,38 @@ class DismissTasks(Action):
         )
         return [each for each in found if matches_task_name(each.task, self.task.strip() or "*")]
 
-    def _view_of_lost(self, messages: list[_LostTask]) -> DismissedView:
-        found = {each.task_id for each in messages}
+    def _find_lost(self, client: Client) -> tuple[list[int], DismissedView]:
+        """Return the IDs of the selected messages in `celery.lost`, and their summary."""
+        from broker.client.tasks.kept import awaiting_worker
+
+        # Before the search, so that it finds a task that is kept in the meantime.
+        unkept = awaiting_worker(client, TaskFilter(task=self.task.strip())) if self.lost else []
+        messages = self._lost_messages(client)
+        found, wanted = {each.task_id for each in messages}, set(self.task_ids)
+        unkept = [
+            each
+            for each in unkept
+            if each.full_id not in found and (not wanted or each.full_id in wanted)
+        ]
+        found |= {each.full_id for each in unkept}
         missing = [id for id in self.task_ids if id not in found]
-        return DismissedView(
+        return [each.id for each in messages], DismissedView(
             removed=len(messages),
             in_flight=0,
             dry_run=True,
             successors={},
             unknown=0,
             not_found=missing,
-            incomplete=bool(missing),
+            incomplete=bool(missing or unkept),
             lost=dict(Counter(each.task for each in messages).most_common()),
             through=str(max((each.id for each in messages), default=0)),
+            awaiting_worker=sorted({each.origin for each in unkept}),
         )
 
     def _preview(self, client: Client) -> DismissedView:
         from broker.client.tasks.waiting_links import WaitingLinks
 
-        lost = self._view_of_lost(self._lost_messages(client))
+        _, lost = self._find_lost(client)
         if self.lost:
             return lost
         links = WaitingLinks(client, self.task_ids)
@@ -184,10 +200,8 @@ class DismissTasks(Action):
         from broker.client.session.checks import chunked
 
         if self.lost and not self.dry_run:
-            messages = self._lost_messages(client)
-            ids = [each.id for each in messages]
+            ids, seen = self._find_lost(client)
             removed = client.remove_messages(LOST_TASKS, ids) if ids else 0
-            seen = self._view_of_lost(messages)
             return msgspec.structs.replace(seen, removed=removed, dry_run=False)
         seen = self._preview(client)
         if self.dry_run:
@@ -217,7 +231,7 @@ def _consequences(seen: DismissedView) -> tuple[str, ...]:
         lines.append(f"lost: {', '.join(names[:NAMES_SHOWN])}{more}. {LOST_OUTCOME}")
     if seen.not_found:
         lines.append(not_found_text(seen.not_found))
-    return tuple(lines)
+    return (*lines, *awaiting_worker_lines(seen.awaiting_worker))
 
 
 def _in_flight_lines(seen: DismissedView) -> tuple[str, ...]:

@@ -7,11 +7,21 @@ from typing import Final
 
 from broker.tables import dotted_names, fit_output, with_short_names
 from broker.wire.retry_effects import RetryEffects
+from broker.wire.status import printable
 
 ERRBACKS_HINT: Final = (
     "add --no-skip-errbacks if the errbacks only reported the failure, but not if they undid work, "
     "as a refund does"
 )
+
+
+def awaiting_worker_lines(queues: Iterable[str]) -> list[str]:
+    """Name the queues with lost tasks that cannot be retried or dismissed yet."""
+    return [
+        f"a lost task has yet to be finalized: start a worker for queue '{printable(name)}' if it "
+        "has none, and repeat this command"
+        for name in queues
+    ]
 
 
 def effect_lines(effects: RetryEffects) -> list[str]:

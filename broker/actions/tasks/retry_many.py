@@ -13,7 +13,7 @@ from broker.actions.fields import ONLY_HTTP, InCommand
 from broker.actions.progress import report_progress
 from broker.actions.shell_words import command_line
 from broker.actions.tasks.history_as_text import gap_text
-from broker.actions.tasks.retry_as_text import ERRBACKS_HINT, shortened
+from broker.actions.tasks.retry_as_text import ERRBACKS_HINT, awaiting_worker_lines, shortened
 from broker.actions.tasks.run_filters import RunFilters
 from broker.actions.times import DEPLOY
 from broker.errors import ConfigError
@@ -137,9 +137,10 @@ class RunAgain(RunFilters, kw_only=True):
 
         wanted = self.task_filter(client)
         # Before the search, so that it finds a task that is kept in the meantime.
-        unkept = [] if self.workflow else awaiting_worker(client, wanted)
+        unkept = awaiting_worker(client, wanted)
         if id := self.workflow.strip():
-            chosen, warnings, repeated = select_steps(client, id, wanted, report_progress)
+            chosen, warnings, repeated, ids = select_steps(client, id, wanted, report_progress)
+            unkept = [each for each in unkept if each.is_part_of(ids)]
         else:
             chosen, warnings, repeated = select_retries(client, wanted, report_progress), [], {}
         chosen.verdicts = {
@@ -189,11 +190,7 @@ class RunAgain(RunFilters, kw_only=True):
             lines.append("this does not complete the workflow")
         if seen.skipped_errbacks:
             lines.append(ERRBACKS_HINT)
-        lines += (
-            f"a lost task has yet to be finalized: start a worker for queue '{printable(name)}' if "
-            "it has none, and repeat this command"
-            for name in seen.awaiting_worker
-        )
+        lines += awaiting_worker_lines(seen.awaiting_worker)
         if seen.still_kept:
             lines.append(
                 f"{count_text(seen.still_kept, 'task')} will stay in {LOST_TASKS}; run "

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from uuid import UUID, uuid5
 
 import msgspec
+from msgspec.structs import replace
 
 from broker.client.queues.messages import Found
 from broker.client.queues.selection import Selection, messages_by_id, messages_in, origin_of
@@ -78,6 +79,9 @@ class KeptTask(NamedTuple):
     def is_later_than(self, ended_ms: int) -> bool:
         """Return whether it was kept after a run, which is recorded after its own message."""
         return self.kept_ms > ended_ms + SLACK_MS
+
+    def is_part_of(self, workflow_ids: set[str]) -> bool:
+        return not workflow_ids.isdisjoint((self.full_id, self.end.root_id, self.end.group_id))
 
     def matches(self, wanted: TaskFilter) -> bool:
         """Apply a history filter. A message has no error text, so it matches no such words."""
@@ -148,12 +152,8 @@ def awaiting_worker(client: Client, wanted: TaskFilter) -> list[KeptTask]:
     for gone in client.tasks.gone_workers():
         places = (Found(each.queue, each.message, "") for each in gone.tasks if not each.task_id)
         for task in kept_tasks(_messages_at(client, places)):
-            task.end.state, task.end.error, task.end.worker = (
-                EndState.LOST,
-                CRASH_ERROR,
-                gone.worker,
-            )
-            found.append(task._replace(kept_ms=gone.at_ms, origin=task.place.queue))
+            end = replace(task.end, state=EndState.LOST, error=CRASH_ERROR, worker=gone.worker)
+            found.append(task._replace(kept_ms=gone.at_ms, origin=task.place.queue, end=end))
     return [each for each in found if each.matches(wanted)]
 
 

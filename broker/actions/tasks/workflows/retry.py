@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from broker.actions.tasks.stages.reader import WorkflowReader
 from broker.actions.tasks.timeline.history import SearchBudget
@@ -27,10 +27,15 @@ _BLOCKS_CHORD: Final = "raised Ignore or ended its chain early, so its chord is 
 _UNSENT: Final = (Verdict.WITHOUT_MESSAGE, Verdict.WITHOUT_QUEUE, Verdict.UNVERIFIED)
 
 
-def select_steps(
-    client: Client, id: str, wanted: TaskFilter, say: ProgressReporter
-) -> tuple[Selection, list[str], dict[str, list[str]]]:
-    """Return the failed steps that match a filter, warnings, and the steps that each would repeat.
+class Steps(NamedTuple):
+    failed: Selection
+    warnings: list[str]
+    repeated: dict[str, list[str]]  #: the finished steps that each retry would repeat
+    workflow_ids: set[str]  #: the IDs of the workflow's roots and groups
+
+
+def select_steps(client: Client, id: str, wanted: TaskFilter, say: ProgressReporter) -> Steps:
+    """Return the failed steps of a workflow that match a filter.
 
     Failed errbacks are not steps, and chord bodies that were never sent need no retry.
 
@@ -44,7 +49,7 @@ def select_steps(
 
 def _select(
     client: Client, id: str, graph: Graph, wanted: TaskFilter, say: ProgressReporter
-) -> tuple[Selection, list[str], dict[str, list[str]]]:
+) -> Steps:
     verdict, traces = WorkflowVerdict(graph), [t for node in graph.nodes for t in node.traces]
     lines, errbacks = [each.line for each in traces], set(verdict.errbacks)
     roots = {line.root_id for line in lines} or {id}  # only kept tasks may be left of it
@@ -88,4 +93,4 @@ def _select(
             repeated[run.new_id] = [
                 each.task for each in graph.sent_after(node) if each.task in run.links.steps
             ]
-    return chosen, warnings, repeated
+    return Steps(chosen, warnings, repeated, {id, *roots, *filter(None, groups.values())})

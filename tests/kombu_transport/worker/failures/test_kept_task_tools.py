@@ -80,6 +80,36 @@ def test_doctor_and_retry_report_a_lost_task_whose_queue_has_no_worker(tmp_path)
         site.finish(result)
 
 
+def test_workflow_retry_and_dismissal_report_a_lost_step_whose_queue_has_no_worker(site):
+    worker, other = site.worker(), site.send("run", "wait", times=0)
+    site.wait_for(other, "success")
+    paths = [str(site.directory / name) for name in ("first", "second")]
+    first = site.app.signature("run", (paths[0], "wait", 0), immutable=True)
+    step = (first | site.app.signature("run", (paths[1], "wait"), immutable=True)).delay()
+    site.paths[step.id] = site.directory / "second"
+    site.wait_for(step.parent, "success")
+    site.wait_running(step)
+    worker.kill()
+    eventually(site.client.tasks.gone_workers, 40, "the loss")
+    for words in (
+        ("retry", "--workflow", step.parent.id),
+        ("retry", "--workflow", step.id),
+        ("dismiss", "--lost"),
+        ("dismiss", "--lost", "--task", "run"),
+        ("dismiss", "--lost", step.id),
+    ):
+        early = command(site, "task", *words, "--yes")
+        text = early.stdout + early.stderr
+        assert (early.returncode, "a worker for queue 'celery'" in text) == (1, True), (words, text)
+    assert not RunAgain(workflow=other.id).act(site.client).incomplete
+    assert not DismissTasks(lost=True, task="other").act(site.client).incomplete
+    assert not DismissTasks((other.id,), lost=True).act(site.client).awaiting_worker
+    site.worker()
+    site.wait_for(step, "lost")
+    done = DismissTasks(lost=True).act(site.client)
+    assert (done.removed, done.awaiting_worker, done.incomplete) == (1, [], False)
+
+
 def test_doctor_admits_that_it_has_not_read_the_names_of_all_kept_tasks(tmp_path):
     with Cluster(tmp_path / "nodes", nodes=1) as cluster, ExitStack() as stack:
         cluster.wait_ready()
