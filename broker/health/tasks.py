@@ -15,6 +15,7 @@ from broker.health.task_checks import (
     slow_tasks,
 )
 from broker.health.text import list_text, queue_names
+from broker.wire.queues import OPERATOR_QUEUES
 from broker.wire.status import count_text, excerpt
 from broker.wire.task_ends import WORKER_LOST_CAUSE
 from broker.wire.tasks import GoneWorker
@@ -99,6 +100,8 @@ def _check_lost_tasks(seen: CheckInput) -> CheckResults:
         about["cause"] = WORKER_LOST_CAUSE
         text = _lost_tasks_text(sum(each.lost for each in workers), names)
         own = (each for each in seen.status.queues if each.vhost == vhost)
+        # A message that leaves an operator's queue counts briefly, but needs no worker.
+        own = (each for each in own if each.name not in OPERATOR_QUEUES)
         if queues := [each for each in own if each.unfinalized and not each.consumers]:
             text += f" Start a worker for {queue_names(queues)}, where tasks wait to be finalized."
         yield WARNING, text, f"/workers/gone?{urlencode({'vhost': vhost})}", about

@@ -5,6 +5,7 @@ from __future__ import annotations
 from uuid import NAMESPACE_OID, uuid4, uuid5
 
 import pytest
+from msgspec.structs import replace
 
 from broker import protocol as p
 from broker.health import DoctorMeasurements, run_health_checks
@@ -14,6 +15,7 @@ from broker.services.history.metrics import task_families
 from broker.services.history.summaries import block_of
 from broker.wire.commands import Outcome
 from broker.wire.erasure import EraseRuns
+from broker.wire.queues import LOST_TASKS
 from broker.wire.task_ends import EndState
 from broker.wire.tasks import DAY_MS, FINE_MS, TaskFilter
 from tests.broker.services.history.task_cluster import HOUR_MS, TaskCluster, Worker, end
@@ -149,6 +151,11 @@ def test_lost_workers_are_reported_for_one_hour_even_after_restarts() -> None:
         ),
         "Worker w2@web2 disconnected unexpectedly in the last hour; 3 tasks were requeued.",
     ]
+    status = cluster.engines["n3"].status()
+    kept = [replace(each, name=LOST_TASKS) for each in status.queues if each.unfinalized]
+    checks = run_health_checks(replace(status, queues=kept))
+    (lost,) = (each.text for each in checks if each.name == "RaftMQTasksLost")
+    assert kept and "Start a worker" not in lost
     assert metric(cluster, "raftmq_worker_gone") == [1, 1]
     cluster.advance_clock(HOUR_MS)
     assert texts(cluster) == []
