@@ -77,6 +77,8 @@ class Plan(NamedTuple):
     notes: tuple[str, ...] = ()  #: lines that follow `text` in a dry run, or if `is_noop`
     is_incomplete: bool = False  #: with `is_noop`: work remains, so the command exits with 1
     cautions: tuple[str, ...] = ()  #: lines that precede the prompt, or follow a dry run
+    #: added to the report, because the plan has narrowed the action so that it cannot find this
+    left_undone: Report | None = None
 
 
 class ActionDefinition(msgspec.Struct, kw_only=True):

@@ -165,6 +165,9 @@ def run_action(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: b
             answer = action.act_for_cli(client)
         known = None if plan is None else plan.report
         report = known or action.report(client, answer)
+    if plan is not None and (left := plan.left_undone) is not None:
+        lines = [each for each in left.text.splitlines() if each not in report.text]
+        report = Report("\n".join((report.text, *lines)), {**report.shown, **left.shown}, True)
     shown = report.shown if plan is None else {**plan.shown, **report.shown, "dry_run": False}
     print_report(report._replace(shown=shown), as_json)
 

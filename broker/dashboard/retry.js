@@ -96,8 +96,10 @@ function BulkRetry({ preview: { seen, fault }, noun, nothing, gap, isWorkflow, c
     Skipped: ${exact(skipped[field])} ${why}.
   </p>`)}<${HistoryGap} gap=${gap} /></div>`;
   const [held, effects] = [seen?.skipped_errbacks ?? 0, sumEffects([seen?.effects, seen?.skipped_effects])];
-  const isBlocked = isWorkflow && effects.warnings.length > 0;
-  const notes = html`${isBlocked && html`<p><b>A retry cannot complete this workflow.</b></p>`}<${RetryEffects} of=${effects} />`;
+  const waiting = seen?.awaiting_worker ?? [];
+  const isBlocked = isWorkflow && effects.warnings.length + waiting.length > 0;
+  const notes = html`${isBlocked && html`<p><b>A retry cannot complete this workflow.</b></p>`}<${RetryEffects} of=${effects} />
+    ${waiting.map((queue) => html`<p key=${queue}>A lost task first needs a worker for queue <${Name} of=${queue} />.</p>`)}`;
   if (!seen?.sent && !held)
     return html`<${Dialog} title="Retry" close=${close}>
       ${fault ? html`<p class="fault">${fault.message}</p>` : seen ? html`<p>There is nothing to retry.${nothing}</p>` : html`<progress aria-label="Counting"></progress><p>Counting…</p>`}

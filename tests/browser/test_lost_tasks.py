@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 
 import pytest
+from celery import group
 
 from tests.browser.pages import MARKUP, confirm, expect, fits, go, headline
 from tests.kombu_transport.worker.failures.kept_site import LARGE, Site, keep, lose
@@ -45,6 +46,24 @@ def test_warning_names_killed_task_and_runs_it_again(open_page, site, pictures):
     page.mouse.move(0, 0)
     warning.wait_for(state="detached")
     assert site.runs(result) == 2
+
+
+def test_workflow_retry_names_the_queue_of_a_lost_step_without_a_worker(open_page, site):
+    worker, paths = site.worker(), [site.directory / name for name in ("killed", "waiting")]
+    steps = zip(map(str, paths), ("kill", "wait"), strict=True)
+    sent = group(site.app.signature("run", each) for each in steps).delay()
+    killed, waiting = sent.results
+    site.paths[waiting.id] = paths[1]
+    site.wait_for(killed, "lost")
+    site.wait_running(waiting)
+    worker.kill()
+    eventually(site.client.tasks.gone_workers, 40, "the loss")
+    page = open_page(f"#/tasks?vhost={site.client.address.vhost}&id={sent.id}")
+    page.get_by_role("button", name="Retry failed steps…").click()
+    dialog = page.get_by_role("dialog")
+    expect(dialog).to_contain_text("Retry 1 failed step?")
+    expect(dialog).to_contain_text("A retry cannot complete this workflow.")
+    expect(dialog).to_contain_text("needs a worker for queue celery.")
 
 
 def test_dismissal_spares_tasks_that_were_lost_after_the_count(open_page, site, pictures):

@@ -88,7 +88,11 @@ class DismissTasks(Action):
         ONLY_HTTP,
     ] = ""
     force: Annotated[
-        bool, Meta(description="Also dismiss only some parts of a chord, which then never ends.")
+        bool,
+        Meta(
+            description="Also dismiss only some parts of a chord, which then never ends, or a lost "
+            "task that no worker has finalized, which then stays PENDING."
+        ),
     ] = False
     vhost: Annotated[str, ONLY_HTTP] = "/"
     dry_run: Annotated[bool, ONLY_HTTP] = False
@@ -170,6 +174,8 @@ class DismissTasks(Action):
         _, lost = self._find_lost(client)
         if self.lost:
             return lost
+        if not self.force:
+            _check_finalized(client, self.task_ids)
         links = WaitingLinks(client, self.task_ids)
         if not self.force and (chords := links.partly_selected_chords()):
             group, body = next(iter(chords.items()))
@@ -221,6 +227,17 @@ class DismissTasks(Action):
         lines = f"dismissed {count_text(answer.removed, noun)}"
         text = "\n".join((lines, *_consequences(answer)))
         return Report(text, msgspec.structs.asdict(answer), answer.incomplete)
+
+
+def _check_finalized(client: Client, task_ids: tuple[str, ...]) -> None:
+    """Reject a lost task that would stay PENDING. After a restore, it may have finished since."""
+    from broker.client.queues.statuses import own_queues
+    from broker.client.tasks.kept import queues_of_unkept
+
+    for name in queues_of_unkept(client, task_ids):
+        if not any(each.paused_by_restore for each in own_queues(client, name)):
+            (line,) = awaiting_worker_lines([name])
+            raise PreconditionFailed(f"{line}. With --force, it is dismissed but stays PENDING")
 
 
 def _consequences(seen: DismissedView) -> tuple[str, ...]:

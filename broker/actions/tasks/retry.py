@@ -23,6 +23,7 @@ from broker.actions.tasks.new_task import (
     retry_target,
     task_from_result,
 )
+from broker.actions.tasks.retry_as_text import awaiting_worker_lines
 from broker.actions.tasks.show import TaskResult, result_of
 from broker.actions.tasks.timeline.traces import body_of
 from broker.client import Content, TaskFilter, TaskRun
@@ -30,7 +31,7 @@ from broker.client.queues.messages import Found
 from broker.client.tasks import retry
 from broker.client.tasks.failed_runs import FailedRun, read_kept_details
 from broker.client.tasks.history_lookup import TaskHistory, has_failed, read_task_history
-from broker.client.tasks.kept import find_kept, is_kept, note_id, read_contents
+from broker.client.tasks.kept import find_kept, is_kept, note_id, queues_of_unkept, read_contents
 from broker.client.tasks.retry import NewMessage, Selection, Verdict
 from broker.client.tasks.retry_effects import EffectReader
 from broker.client.tasks.retry_message import build_retry_message, decode_kept_message, retry_id
@@ -81,6 +82,8 @@ class RetryOutcome(NamedTuple):
 
 def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome:
     """Retry a finished task under a new ID. Workers display `origin` as the sender's name."""
+    if lines := awaiting_worker_lines(queues_of_unkept(client, [id])):
+        raise PreconditionFailed(lines[0])
     past = read_task_history(client, id, report_search_progress)
     if past.end is not None and is_failed_body(past.end.sent_ms, past.end.error):
         raise PreconditionFailed(

@@ -233,7 +233,9 @@ class RunAgain(RunFilters, kw_only=True):
         if seen.gap:
             notes.append(gap_text(seen.gap))
         text = f"retry {count_text(seen.sent, 'task')} ({'; '.join(filter(None, notes))})"
-        return Plan(text, shown, cautions=tuple(effects))
+        waiting = "\n".join(awaiting_worker_lines(seen.awaiting_worker))
+        left = Report(waiting, {"awaiting_worker": seen.awaiting_worker}) if waiting else None
+        return Plan(text, shown, cautions=tuple(effects), left_undone=left)
 
     def act(self, client: Client) -> RerunView:
         return self._retry(client, dry_run=self.dry_run)

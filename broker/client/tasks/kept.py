@@ -46,6 +46,8 @@ if TYPE_CHECKING:
 CLAIM_KEY: Final = "raftmq-again-kept-"
 CLAIM_TTL_S: Final = 366 * 86_400.0
 """A claim is deleted with its message, so this applies only after an interrupted retry."""
+TIME_ERROR_MS: Final = 1000
+"""A message's time is interpolated, so two reads can differ by this much."""
 
 _LOST_REASONS: Final = (LOST_REASON, Reason.DELIVERY_LIMIT.value)
 _NAMESPACE: Final = UUID("0b5c7f0e-3d52-4f0b-8a6e-51c9d2a47e13")
@@ -155,6 +157,13 @@ def awaiting_worker(client: Client, wanted: TaskFilter) -> list[KeptTask]:
             end = replace(task.end, state=EndState.LOST, error=CRASH_ERROR, worker=gone.worker)
             found.append(task._replace(kept_ms=gone.at_ms, origin=task.place.queue, end=end))
     return [each for each in found if each.matches(wanted)]
+
+
+def queues_of_unkept(client: Client, task_ids: Iterable[str]) -> list[str]:
+    """Return the queues in which these tasks are lost, but wait for a worker to keep them."""
+    found = client.find_tasks(task_ids).values()
+    places = (each for own in found for each in own if each.state == "ready" and not is_kept(each))
+    return sorted({each.queue for each in _messages_at(client, places) if each.lost})
 
 
 def _may_outlive_runs(client: Client, wanted: TaskFilter) -> bool:

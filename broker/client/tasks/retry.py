@@ -207,14 +207,24 @@ def select_retries(
         raise InvalidArgument(
             f"more than {RUNS_MAX:,} failed runs match: narrow the range with since and until"
         )
-    until_ms = max((run.ended_ms + 1 for run in runs), default=wanted.until_ms or began_ms)
-    since_ms = min((searched.since_ms, *(run.ended_ms for run in runs)))
-    wanted = replace(wanted, since_ms=since_ms, until_ms=until_ms)
+    wanted = _pinned(wanted, runs, searched.since_ms, began_ms)
     chosen = Selection(wanted, gap=client.tasks.gap(searched))
     assign_verdicts(client, chosen, read_kept_details(client, runs), say)
     if not wanted.task_id:
         _leave_out_dismissed(client, chosen)
     return chosen
+
+
+def _pinned(wanted: TaskFilter, runs: list[FailedRun], since_ms: int, now_ms: int) -> TaskFilter:
+    """Narrow a filter's period to one in which another search finds the same runs."""
+    times = [(run.ended_ms, 0 if run.is_recorded else kept_messages.TIME_ERROR_MS) for run in runs]
+    until_ms = max((ms + error + 1 for ms, error in times), default=wanted.until_ms or now_ms)
+    since_ms = min((since_ms, *(ms - error for ms, error in times)))
+    return replace(
+        wanted,
+        since_ms=max(since_ms, wanted.since_ms),
+        until_ms=min(until_ms, wanted.until_ms or until_ms),
+    )
 
 
 def _leave_out_dismissed(client: Client, chosen: Selection) -> None:

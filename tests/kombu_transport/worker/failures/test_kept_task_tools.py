@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
+from msgspec.structs import replace
 
 from broker.actions.tasks.dismiss import DismissTasks
 from broker.actions.tasks.retry import Again, retry_task
@@ -63,14 +64,18 @@ def test_doctor_and_retry_report_a_lost_task_whose_queue_has_no_worker(tmp_path)
     with Cluster(tmp_path / "nodes", nodes=1) as cluster, ExitStack() as stack:
         cluster.wait_ready()
         site = Site(cluster, tmp_path, stack)
-        worker, result = site.worker(), site.send("run", "wait")
+        worker = site.worker()
+        lose(site)
+        result = site.send("run", "wait")
         site.wait_running(result)
         worker.kill()
         eventually(site.client.tasks.gone_workers, 40, "the loss")
         advice = "a worker for queue 'celery'"
         eventually(lambda: advice in " ".join(command(site, "doctor").stdout.split()), 20, "it")
-        early = command(site, "task", "retry", "--state", "lost", "--yes")
-        assert (early.returncode, advice in early.stdout + early.stderr) == (1, True)
+        for text in ("retried 1 task", "nothing to retry"):
+            early = command(site, "task", "retry", "--state", "lost", "--yes")
+            assert (early.returncode, early.stdout.count(advice)) == (1, 1), early.stdout
+            assert early.stdout.startswith(text)
         for other in (RunAgain(task="other"), RunAgain(state="failure"), RunAgain(queue="other")):
             assert not other.act(site.client).incomplete
         site.worker()
@@ -97,6 +102,9 @@ def test_workflow_retry_and_dismissal_report_a_lost_step_whose_queue_has_no_work
         ("dismiss", "--lost"),
         ("dismiss", "--lost", "--task", "run"),
         ("dismiss", "--lost", step.id),
+        ("dismiss", step.id),
+        ("retry", step.id),
+        ("retry", step.id, "--force"),
     ):
         early = command(site, "task", *words, "--yes")
         text = early.stdout + early.stderr
@@ -104,6 +112,7 @@ def test_workflow_retry_and_dismissal_report_a_lost_step_whose_queue_has_no_work
     assert not RunAgain(workflow=other.id).act(site.client).incomplete
     assert not DismissTasks(lost=True, task="other").act(site.client).incomplete
     assert not DismissTasks((other.id,), lost=True).act(site.client).awaiting_worker
+    assert DismissTasks((step.id,), force=True, dry_run=True).act(site.client).removed == 1
     site.worker()
     site.wait_for(step, "lost")
     done = DismissTasks(lost=True).act(site.client)
@@ -273,6 +282,18 @@ def test_bulk_retry_skips_undone_and_live_tasks_and_exits_with_1(site, words):
         retry_task(site.client, "refunded", Again(), "test")
     assert command(site, *words, "--yes", "--no-skip-errbacks").returncode == 1
     assert site.kept_ids() == ["live"]
+
+
+def test_confirmed_retry_finds_a_kept_task_whose_estimated_time_has_changed(site, monkeypatch):
+    keep(site.client, "a")
+    action, read = RunAgain(state="lost"), kept.KeptTask.of
+    assert action.plan(site.client).shown["sent"] == 1
+
+    def read_later(message):
+        return read(replace(message, published_ms=message.published_ms + 500))
+
+    monkeypatch.setattr(kept.KeptTask, "of", read_later)
+    assert action.act(site.client).sent == 1
 
 
 @pytest.mark.parametrize("selection", [{"lost": True, "task": "pay"}, {"task_ids": ("a", "b")}])
