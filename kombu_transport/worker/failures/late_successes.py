@@ -2,7 +2,7 @@
 
 That worker cannot settle the message, and may learn only afterward that its session has ended. So
 after each reconnection, it checks its last runs and those that are still active. If it is killed
-before that, its replacement finds the stored results when it starts.
+before that, its replacement finds the stored results and the recorded runs when it starts.
 
 If a chord has counted the loss as a failure, the task stays kept until its part has ended and has
 repaired the chord.
@@ -27,7 +27,7 @@ from kombu.compression import decompress
 from broker.client import Client, Content, TaskFilter
 from broker.client.queues.messages import Found
 from broker.client.queues.selection import Selection, messages_in
-from broker.errors import NotFound
+from broker.errors import NotFound, Refused
 from broker.task_model.status import CALL_FIELD, RETURNED_FIELD, RUN_FIELD, SLACK_MS, result_time_ms
 from broker.wire.queues import LOST_TASKS, MessageView
 from broker.wire.task_ends import decode_end
@@ -54,6 +54,8 @@ A worker that is cut off can only finish the tasks that it has already received.
 CHECK_AFTER_S: Final = (0, 2, 10, 60)
 """When a run is looked up, because another worker may be just about to keep it."""
 CHECK_AFTER_START_S: Final = (1, 10, 60)
+SEARCH_US_MAX: Final = 200_000
+"""Estimated time of the longest history search that a starting worker makes."""
 TICK_S: Final = 1.0
 POLL_MAX_S: Final = 10.0
 FOLLOW_S: Final = 86_400.0
@@ -67,6 +69,7 @@ class _Run(NamedTuple):
     task_id: str
     message_id: int
     record: bytes
+    is_adopted: bool = False  #: it has settled its redelivery, which records it
 
 
 def check_after_reconnection(lifecycle: Any, active: Iterable[Any]) -> None:
@@ -83,8 +86,9 @@ def _check_when_ended(app: Any, messages: list[Message]) -> None:
     for each in messages:
         if each.run_state.is_active or each.run_state.phase is Phase.REPORTING:
             left.append(each)
-        elif not each.is_connected:  # otherwise it has adopted its redelivery
-            ended.append(_Run(each.headers["id"], each.run_id.message_id, each.delivery.end))
+        else:  # even if it is adopted, because an interrupted finalizer may have kept it
+            id, record = each.run_id.message_id, each.delivery.end
+            ended.append(_Run(each.headers["id"], id, record, each.is_connected))
     _check_repeatedly(app, ended)
     if left:
         _checks.add(TICK_S, lambda: _check_when_ended(app, left))
@@ -127,12 +131,38 @@ def _attempt(app: Any, step: Callable[[], bool | None]) -> bool | None:
 
 
 def _remove_succeeded(app: Any, client: Client) -> None:
-    for kept in islice(messages_in(client, Selection(LOST_TASKS)), RUNS_CHECKED):
-        task = app.tasks.get(kept.task)
-        if may_finish_late(kept) and task is not None and abilities_of(task.backend).is_readable:
-            meta = reading_primary(task.backend).get_task_meta(kept.task_id, cache=False)
-            if meta["status"] == states.SUCCESS and _is_late_success(client, meta, kept):
-                _attempt(app, partial(_remove_after_repair, task, client, kept))
+    first = islice(messages_in(client, Selection(LOST_TASKS)), RUNS_CHECKED)
+    messages = [each for each in first if may_finish_late(each) and each.task in app.tasks]
+    recorded = _recorded_late_successes(client, messages)
+    for kept in messages:
+        task = app.tasks[kept.task]
+        if kept.id in recorded or _has_stored_success(task, client, kept):
+            _attempt(app, partial(_remove_after_repair, task, client, kept))
+
+
+def _recorded_late_successes(client: Client, messages: list[MessageView]) -> set[int]:
+    """Return the IDs of the messages whose only runs are a loss and its late success."""
+    from broker.client.tasks import failed_runs, kept  # late, to keep startup fast
+
+    found = set()
+    runs = [failed_runs.FailedRun.from_kept(each) for each in kept.kept_tasks(messages)]
+    with suppress(Refused, failed_runs.OverBudget):  # the worker's role may not allow these reads
+        _, succeeded = failed_runs.latest_final_runs(client, runs, budget_us=SEARCH_US_MAX)
+        for run in (each for each in runs if succeeded.get(each.task_id, 0) > each.ended_ms):
+            page = client.tasks.history(TaskFilter(task_id=run.task_id), check_gap=False)
+            if page.next is None and [each.state for each in page.runs] == ["success", "lost"]:
+                success, loss = page.runs
+                is_own = success.sent_ms == loss.sent_ms and loss.worker in ("", success.worker)
+                if run.kept and is_own and success.message != FINISHED_LATE:
+                    found.add(run.kept.id)
+    return found
+
+
+def _has_stored_success(task: Any, client: Client, kept: MessageView) -> bool:
+    if not abilities_of(task.backend).is_readable:
+        return False
+    meta = reading_primary(task.backend).get_task_meta(kept.task_id, cache=False)
+    return meta["status"] == states.SUCCESS and _is_late_success(client, meta, kept)
 
 
 def _is_late_success(client: Client, meta: dict[str, Any], kept: MessageView) -> bool:
@@ -166,7 +196,8 @@ def _remove_finished(app: Any, runs: list[_Run], recorded: set[_Run], client: Cl
         if end is None or end.state not in CONTINUED or end.message == FINISHED_LATE:
             continue
         for kept in kept_copies(client, run.task_id, run.message_id):
-            if run not in recorded:  # first, so that bulk retries skip a task that stays kept
+            # First, so that bulk retries skip a task that stays kept.
+            if not (run.is_adopted or run in recorded):
                 client.tasks.record(kept.deaths[0]["queue"], end, message=run.message_id)
                 recorded.add(run)
             _attempt(app, partial(_remove_after_repair, app.tasks[kept.task], client, kept))

@@ -12,6 +12,7 @@ from broker.client.queues.selection import redrive
 from broker.errors import NotFound
 from broker.protocol import task_key
 from broker.wire.queues import DEATHS, LOST_TASKS
+from kombu_transport.publishing.broker_requests import MESSAGE_FIELD
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import eventually
 
@@ -84,12 +85,14 @@ def lose(site, task="run", **options):
     return result
 
 
-def keep(client, *ids, task="pay", queue=LOST_TASKS, argument="", links=None):
+def keep(client, *ids, task="pay", queue=LOST_TASKS, argument="", links=None, message=None):
     """Publish kept messages whose runs are not in the history."""
     client.declare_queue("celery")
     client.declare_queue(queue)
     body = json.dumps([[argument], {}, links or {}]).encode()
     death = {"queue": "celery", "reason": "lost" if queue == LOST_TASKS else "oversized"}
+    if message is not None:
+        death[MESSAGE_FIELD] = str(message)
     pipeline = client.pipeline()
     confirms = [
         pipeline.publish(

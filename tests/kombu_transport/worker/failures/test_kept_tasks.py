@@ -11,13 +11,16 @@ from billiard.exceptions import WorkerLostError
 from click.testing import CliRunner
 
 from broker.cli import cli
+from broker.client import TaskFilter
 from broker.config import Config
+from broker.task_model.headers import build_run_record
 from broker.task_model.status import SLACK_MS
 from broker.wire.queues import FAILED_TASKS, LOST_TASKS
+from broker.wire.task_ends import EndState
 from broker.wire.unique import UNIQUE
 from kombu_transport.worker.failures.kept_tasks import NOT_CONSUMABLE, Keeping, publish_kept
 from tests.bench.redis_server import redis_is_installed, redis_server
-from tests.kombu_transport.worker.failures.kept_site import Site
+from tests.kombu_transport.worker.failures.kept_site import Site, keep
 from tests.support.cluster import Cluster, eventually
 from tests.support.long_variants import long_case
 
@@ -312,7 +315,45 @@ def test_late_success_removes_the_kept_task(site, ends_first):
     eventually(lambda: worker.log().count("Connected to") == 2, 30, "the reconnection")
     site.finish(result)
     site.wait_for(result, "success", "lost")
-    assert (site.kept(), site.runs(result)) == ([], 1)
+    eventually(lambda: not site.kept(), 30, "the removal")
+    success, loss = site.client.tasks.runs(TaskFilter(task_id=result.id))
+    assert (site.runs(result), success.sent_ms) == (1, loss.sent_ms)
+
+
+def test_next_worker_removes_a_kept_task_whose_late_success_is_only_in_the_history(site):
+    """As if its worker had been killed between recording the success and removing the task."""
+    worker = site.worker(configuration=NO_BACKEND, concurrency=2)
+    late, reused = site.send("run", "wait"), site.send("run", "wait")
+    for each in (late, reused):
+        site.wait_running(each)
+    worker.kill()
+    site.worker(configuration=NO_BACKEND)
+    for each, earlier_ms in ((reused, 5), (late, 0)):
+        site.wait_for(each, "lost")
+        (lost,) = site.client.tasks.runs(TaskFilter(task_id=each.id))
+        headers = {"task": "run", "id": each.id}
+        end = build_run_record(headers, EndState.SUCCESS, lost.sent_ms - earlier_ms, lost.worker)
+        site.client.tasks.record("celery", end)
+    site.worker(configuration=NO_BACKEND)
+    eventually(lambda: late.id not in site.kept_ids(), 30, "the removal")
+    assert site.kept_ids() == [reused.id]  # that success is of another call with its ID
+
+
+def test_adopted_run_removes_the_copy_that_an_interrupted_finalizer_has_kept(site):
+    settings = {**NO_BACKEND, "broker_transport_options": {"session_grace": 2}}
+    worker, result = site.worker(configuration=settings), site.send("run", "wait")
+    site.wait_running(result)
+    (running,) = site.client.browse("celery", "checked_out").messages
+    worker.process.send_signal(signal.SIGSTOP)
+    try:
+        eventually(site.client.tasks.gone_workers, 40, "the loss")
+        keep(site.client, result.id, task="run", message=running.id)
+    finally:
+        worker.process.send_signal(signal.SIGCONT)
+    eventually(lambda: "is still running in this worker" in worker.log(), 30, "the adoption")
+    site.finish(result)
+    eventually(lambda: not site.kept(), 30, "the removal")
+    site.wait_for(result, "success")
 
 
 def test_no_worker_consumes_lost_tasks(site):
