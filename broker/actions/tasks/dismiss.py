@@ -230,12 +230,15 @@ class DismissTasks(Action):
 
 
 def _check_finalized(client: Client, task_ids: tuple[str, ...]) -> None:
-    """Reject a lost task that would stay PENDING. After a restore, it may have finished since."""
+    """Reject a lost task that would stay PENDING, unless a pause delays its finalization.
+
+    That is how an operator keeps a restored task that has since finished from failing.
+    """
     from broker.client.queues.statuses import own_queues
     from broker.client.tasks.kept import queues_of_unkept
 
     for name in queues_of_unkept(client, task_ids):
-        if not any(each.paused_by_restore for each in own_queues(client, name)):
+        if not any(each.is_paused for each in own_queues(client, name)):
             (line,) = awaiting_worker_lines([name])
             raise PreconditionFailed(f"{line}. With --force, it is dismissed but stays PENDING")
 

@@ -46,8 +46,6 @@ if TYPE_CHECKING:
 CLAIM_KEY: Final = "raftmq-again-kept-"
 CLAIM_TTL_S: Final = 366 * 86_400.0
 """A claim is deleted with its message, so this applies only after an interrupted retry."""
-TIME_ERROR_MS: Final = 1000
-"""A message's time is interpolated, so two reads can differ by this much."""
 
 _LOST_REASONS: Final = (LOST_REASON, Reason.DELIVERY_LIMIT.value)
 _NAMESPACE: Final = UUID("0b5c7f0e-3d52-4f0b-8a6e-51c9d2a47e13")
@@ -112,6 +110,11 @@ def _has_words(end: TaskEnd, text: str) -> bool:
     addresses = (Phrase(each, embedded=True) for each in ADDRESS.findall(text))
     has_all = bool(words) and words <= set(words_of(searched))
     return has_all and all(each.is_in(searched) for each in addresses)
+
+
+def time_error_ms(age_ms: int) -> int:
+    """Return by how much two reads of a message's time can differ, because it is interpolated."""
+    return max(1000, age_ms // 250)
 
 
 def is_kept(place: Found) -> bool:

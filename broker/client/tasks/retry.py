@@ -217,7 +217,10 @@ def select_retries(
 
 def _pinned(wanted: TaskFilter, runs: list[FailedRun], since_ms: int, now_ms: int) -> TaskFilter:
     """Narrow a filter's period to one in which another search finds the same runs."""
-    times = [(run.ended_ms, 0 if run.is_recorded else kept_messages.TIME_ERROR_MS) for run in runs]
+    times = [
+        (run.ended_ms, 0 if run.is_recorded else kept_messages.time_error_ms(now_ms - run.ended_ms))
+        for run in runs
+    ]
     until_ms = max((ms + error + 1 for ms, error in times), default=wanted.until_ms or now_ms)
     since_ms = min((since_ms, *(ms - error for ms, error in times)))
     return replace(

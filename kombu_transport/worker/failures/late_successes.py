@@ -24,10 +24,10 @@ from celery.bootsteps import RUN
 from kombu import serialization
 from kombu.compression import decompress
 
-from broker.client import Client, Content, TaskFilter
+from broker.client import Client, Content, TaskFilter, TaskRun
 from broker.client.queues.messages import Found
 from broker.client.queues.selection import Selection, messages_in
-from broker.errors import NotFound, Refused
+from broker.errors import NotFound, RaftMQError
 from broker.task_model.status import CALL_FIELD, RETURNED_FIELD, RUN_FIELD, SLACK_MS, result_time_ms
 from broker.wire.queues import LOST_TASKS, MessageView
 from broker.wire.task_ends import decode_end
@@ -146,16 +146,24 @@ def _recorded_late_successes(client: Client, messages: list[MessageView]) -> set
 
     found = set()
     runs = [failed_runs.FailedRun.from_kept(each) for each in kept.kept_tasks(messages)]
-    with suppress(Refused, failed_runs.OverBudget):  # the worker's role may not allow these reads
+    # The history can be unavailable, and the worker's role may not allow these reads.
+    with suppress(RaftMQError, failed_runs.OverBudget):
         _, succeeded = failed_runs.latest_final_runs(client, runs, budget_us=SEARCH_US_MAX)
         for run in (each for each in runs if succeeded.get(each.task_id, 0) > each.ended_ms):
             page = client.tasks.history(TaskFilter(task_id=run.task_id), check_gap=False)
-            if page.next is None and [each.state for each in page.runs] == ["success", "lost"]:
-                success, loss = page.runs
-                is_own = success.sent_ms == loss.sent_ms and loss.worker in ("", success.worker)
-                if run.kept and is_own and success.message != FINISHED_LATE:
-                    found.add(run.kept.id)
+            if run.kept and page.next is None and _has_finished_late(page.runs, run.ended_ms):
+                found.add(run.kept.id)
     return found
+
+
+def _has_finished_late(runs: list[TaskRun], kept_ms: int) -> bool:
+    """Other calls can have the same ID, so the loss must be the one that was kept at that time."""
+    if [each.state for each in runs] != ["success", "lost"]:
+        return False
+    success, loss = runs
+    is_kept_run = loss.sent_ms is not None and loss.sent_ms <= kept_ms > loss.ended_ms - SLACK_MS
+    is_same_run = success.sent_ms == loss.sent_ms and loss.worker in ("", success.worker)
+    return is_kept_run and is_same_run and success.message != FINISHED_LATE
 
 
 def _has_stored_success(task: Any, client: Client, kept: MessageView) -> bool:

@@ -113,6 +113,9 @@ def test_workflow_retry_and_dismissal_report_a_lost_step_whose_queue_has_no_work
     assert not DismissTasks(lost=True, task="other").act(site.client).incomplete
     assert not DismissTasks((other.id,), lost=True).act(site.client).awaiting_worker
     assert DismissTasks((step.id,), force=True, dry_run=True).act(site.client).removed == 1
+    site.client.pause_queue("celery")
+    assert DismissTasks((step.id,), dry_run=True).act(site.client).removed == 1
+    site.client.resume_queue("celery")
     site.worker()
     site.wait_for(step, "lost")
     done = DismissTasks(lost=True).act(site.client)

@@ -322,8 +322,10 @@ def test_late_success_removes_the_kept_task(site, ends_first):
 
 def test_next_worker_removes_a_kept_task_whose_late_success_is_only_in_the_history(site):
     """As if its worker had been killed between recording the success and removing the task."""
+    keep(site.client, "nightly", task="run")  # an earlier call, whose run has expired
+    (earlier,) = site.kept()
     worker = site.worker(configuration=NO_BACKEND, concurrency=2)
-    late, reused = site.send("run", "wait"), site.send("run", "wait")
+    late, reused = site.send("run", "wait", task_id="nightly"), site.send("run", "wait")
     for each in (late, reused):
         site.wait_running(each)
     worker.kill()
@@ -335,8 +337,9 @@ def test_next_worker_removes_a_kept_task_whose_late_success_is_only_in_the_histo
         end = build_run_record(headers, EndState.SUCCESS, lost.sent_ms - earlier_ms, lost.worker)
         site.client.tasks.record("celery", end)
     site.worker(configuration=NO_BACKEND)
-    eventually(lambda: late.id not in site.kept_ids(), 30, "the removal")
-    assert site.kept_ids() == [reused.id]  # that success is of another call with its ID
+    eventually(lambda: len(site.kept()) < 3, 30, "the removal")
+    assert site.kept_ids() == sorted(["nightly", reused.id])  # other calls have succeeded
+    assert site.kept()[0].id == earlier.id
 
 
 def test_adopted_run_removes_the_copy_that_an_interrupted_finalizer_has_kept(site):
