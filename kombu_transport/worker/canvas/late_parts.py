@@ -39,6 +39,10 @@ def repair_chords(run: LostRun) -> bool:
         return True
     read = reading_primary(run.backend).get_task_meta
     metas = {part: read(part[1], cache=False) for part in _repairable_parts(run.context)}
+    # An operator's retry has no chord. What it has sent repairs the chord without this help.
+    if part := run.context.get(REPAIRS_PART):
+        own = read(run.context.id, cache=False)
+        metas |= {tuple(part): own} if own["status"] == states.SUCCESS else {}
     if not all(_has_ended_late(meta, run) for meta in metas.values()):
         return False
     for part, meta in metas.items():

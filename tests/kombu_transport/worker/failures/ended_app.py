@@ -100,6 +100,25 @@ def end(self, path, how, victim):
     return how
 
 
+@app.task(name="die_after_late_retry", bind=True)
+def die_after_late_retry(self, path):
+    """The first run dies, and its retry dies between storing its success and repairing a chord."""
+    if self.request.parent_id:
+        append(path, "run0")
+        while not Path(f"{path}.gate").exists():
+            time.sleep(0.05)
+        store = self.backend.store_result
+
+        def store_and_die(task_id, *args, **options):
+            store(task_id, *args, **options)
+            self.backend.get_state(task_id)  # waits for the write
+            die("process")
+
+        self.backend.store_result = store_and_die
+        return
+    die("process")
+
+
 @app.task(name="late_end", bind=True, acks_late=True)
 def late_end(self, path):
     """Each run dies when it has sent one task."""

@@ -294,6 +294,22 @@ def test_late_success_of_a_lost_part_completes_its_chord(site):
 
 
 @pytest.mark.parametrize("backend", ["raftmq", long_case("redis")])
+def test_retried_part_that_died_after_its_late_success_repairs_its_chord(site):
+    parts = [site.task("part", "c"), site.task("die_after_late_retry")]
+    chord(parts, site.task("part", "body"), app=site.app)()
+    site.settle(lambda: site.kept())
+    assert run_again(site.client, TaskFilter(task="die_after_late_retry"))["sent"] == 1
+    cut_off = site.cut_off_and_continue()
+    (retry,) = site.kept()
+    meta = site.app.backend.get_task_meta
+    eventually(lambda: meta(retry, cache=False)["status"] == "SUCCESS", 30, "the late success")
+    site.worker.kill()
+    cut_off.kill()
+    site.settle(lambda: "body" in site.runs() and not site.kept())
+    assert site.runs() == ["body", "c", "run0"]
+
+
+@pytest.mark.parametrize("backend", ["raftmq", long_case("redis")])
 def test_late_step_of_a_part_completes_its_chord_when_the_part_ends(site):
     chain = site.task("end", "wait", "") | site.task("part", "last").set(countdown=3)
     chord([site.task("part", "c"), chain], site.task("part", "body"), app=site.app)()
