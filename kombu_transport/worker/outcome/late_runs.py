@@ -144,6 +144,7 @@ def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
                 _note_ignored(task, context, ignored)
                 raise
         except Exception as error:
+            _escape_if_retry_is_unsent(task, context, error)
             attach_stored_failure(context, error)
             claim_error(task, error)
             raise
@@ -319,6 +320,17 @@ def failing_unless_claimed(mark_as_failure: Callable[..., Any], root: object) ->
         return mark(self, task_id, exc, *args, **options)
 
     return mark_or_escape
+
+
+def _escape_if_retry_is_unsent(task: Any, context: Any, error: Exception) -> None:
+    """Have the finalizer send a claimed retry, because it would prevail after a crash anyway.
+
+    Celery raises `Reject` if it cannot send a retry, which would call the errbacks.
+    """
+    reason = error.reason if isinstance(error, Reject) and not error.requeue else None
+    if reason and hasattr(context, _HAS_CLAIMED) and is_interruption(task.backend, reason):
+        text = f"The task was interrupted while sending its retry: {reason!r}"
+        raise WorkerLostError(text) from error
 
 
 def _claim_success(task: Any, value: Any) -> None:

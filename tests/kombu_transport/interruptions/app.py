@@ -77,6 +77,8 @@ def then(self, name, gate, action):
     run(name, gate)
     if action == "retry" and not self.request.retries:
         raise self.retry(countdown=1)
+    if action == "retry in full queue":
+        raise self.retry(countdown=0, queue="full")
     if action == "replace":
         return self.replace(app.signature("early", (f"{name}-replacement",)))
     if action == "replace with group":

@@ -315,3 +315,21 @@ def test_own_error_after_retry_calls_errback(site):
     with pytest.raises(ConnectionError):
         order(app, "then", "x", "", "retry-and-fail").delay().get(timeout=WAIT_S)
     site.wait_for("undo-x")
+
+
+@pytest.mark.parametrize("acks_late", [False, long_case(True)])
+def test_soft_time_limit_while_sending_a_claimed_retry_calls_no_errback(site, acks_late):
+    """After a crash, the claim would send that retry, whose successors then follow the errback."""
+    app = site.start().producer()
+    worker = site.worker(settings={"task_acks_late": acks_late})
+    site.client.declare_queue("full", durable=True, arguments={})
+    site.client.set_policy("full", "^full$", {"max-length": 1, "overflow": "reject-publish"})
+    eventually(lambda: site.cluster.queue("full").policy, 10, "the policy")
+    site.client.publish(b"filler", routing_key="full")
+    workflow = order(app, "then", "paid", "", "retry in full queue")
+    workflow.tasks[0].set(soft_time_limit=2)
+    workflow.delay()
+    eventually(lambda: "SoftTimeLimitExceeded" in worker.log(), WAIT_S, "the limit")
+    site.client.purge_queue("full")
+    site.wait_drained()
+    assert (site.runs(), site.cluster.queue("full").ready) == (Counter(["paid"]), 1)
