@@ -31,6 +31,8 @@ from kombu_transport.worker.canvas.follow_ups import send_follow_up
 
 logger = logging.getLogger("kombu_transport.worker.dead_letters")  # its released name
 
+DEDUPLICATION_MS = 86_400_000
+"""If a worker dies between keeping a message and settling it, the next one may start much later."""
 NOT_KEPT = frozenset({"compression", FENCING_TOKEN, DEDUPLICATION_WINDOW})
 """Headers that apply only to the received message and are not copied to the dead letter."""
 UNFINISHED = (Retry, Ignore, Reject, Terminated, MemoryError)
@@ -95,13 +97,14 @@ def publish_dead_letter(request: Any, reason: Reason = Reason.REJECTED) -> None:
     app, message = request.app, request.message
     headers = {name: value for name, value in message.headers.items() if name not in NOT_KEPT}
     headers |= dead_letter_headers(message, reason.value, headers)
+    headers[DEDUPLICATION_WINDOW] = DEDUPLICATION_MS
     try:
         _publish(app, message, headers)
     except OperationalError as error:
         if not isinstance(error.__cause__, LimitReached):
             raise
         # The queue may be unable to track another ID, and a duplicate is better than a loss.
-        del headers[DEDUPLICATION_ID]
+        del headers[DEDUPLICATION_ID], headers[DEDUPLICATION_WINDOW]
         _publish(app, message, headers)
     request.raftmq.is_kept = True
 

@@ -30,12 +30,14 @@ from broker.wire.task_ends import FAILED, KEPT_BYTES_MAX, EndState, decode_repor
 from kombu_transport.envelope import DEDUPLICATION_ID
 from kombu_transport.message import Message
 from kombu_transport.publishing.broker_requests import MESSAGE_FIELD, kept_messages, original_id
-from kombu_transport.worker.failures.dead_letters import dead_letter_headers, keeps_failed
+from kombu_transport.worker.failures.dead_letters import (
+    DEDUPLICATION_MS,
+    dead_letter_headers,
+    keeps_failed,
+)
 from kombu_transport.worker.step_keys import call_of_kept, continued_call
 
 TIMEOUT_S: Final = 5.0
-DEDUPLICATION_MS: Final = 86_400_000
-"""If a worker dies between keeping a message and settling it, the next one may start much later."""
 NOT_CONSUMABLE: Final = (
     f"workers must not consume from {LOST_TASKS}, whose tasks may have finished: to run them "
     "again, use `raftmq task retry`"

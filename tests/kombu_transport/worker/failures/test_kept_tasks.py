@@ -4,6 +4,7 @@ import signal
 import subprocess
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from amqp import AMQPError
@@ -18,6 +19,7 @@ from broker.task_model.status import SLACK_MS
 from broker.wire.queues import FAILED_TASKS, LOST_TASKS
 from broker.wire.task_ends import EndState
 from broker.wire.unique import UNIQUE
+from kombu_transport.worker.failures.dead_letters import publish_dead_letter
 from kombu_transport.worker.failures.kept_tasks import NOT_CONSUMABLE, Keeping, publish_kept
 from tests.bench.redis_server import redis_is_installed, redis_server
 from tests.kombu_transport.worker.failures.kept_site import Site, keep
@@ -227,6 +229,18 @@ def test_message_is_kept_once_however_often_it_is_finalized(site):
         for _ in range(2):
             publish_kept(message, Keeping(LOST_TASKS, "lost", "", "WorkerLostError"), {})
     assert [each.queue for each in site.client.trace_task(result.id)].count(LOST_TASKS) == 1
+
+
+def test_failure_is_dead_lettered_once_although_its_next_worker_comes_after_the_window(site):
+    site.client.declare_queue(FAILED_TASKS)
+    site.client.set_policy("brief", f"^{FAILED_TASKS}$", {"deduplication-window": 0})
+    result = site.send("run", "kill")
+    with site.app.connection_for_read() as connection:
+        message = connection.default_channel.basic_get("celery")
+        request = SimpleNamespace(app=site.app, message=message, raftmq=SimpleNamespace())
+        for _ in range(2):
+            publish_dead_letter(request)
+    assert site.kept_ids(FAILED_TASKS) == [result.id]
 
 
 def test_terminated_and_timed_out_tasks_are_not_kept(site):
