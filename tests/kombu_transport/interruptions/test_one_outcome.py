@@ -300,7 +300,8 @@ def test_failure_spares_next_step_that_was_sent_before_crash(site):
     site.worker(options=SHORT)
     (crash := site.folder / "crash-after").write_text("FAILURE worker")
     result = (call(app, "then", "x", "go", "raise") | app.signature("after")).delay()
-    app.send_task("after", ("x",), task_id=result.id, queue="unconsumed")
+    sent = {"task_id": result.id, "parent_id": result.parent.id}  # as by an earlier run
+    app.send_task("after", ("x",), queue="unconsumed", **sent)
     site.wait_for("x")
     site.release("go")
     eventually(lambda: not crash.exists(), WAIT_S, "the crash")
