@@ -150,7 +150,8 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
         if content is None or self.is_partial:
             return True
         if content == "messages":
-            return bool(self.ready or self.checked_out or self.scheduled or self.parked)
+            waiting = self.ready or self.scheduled or self.parked or self.unfinalized
+            return bool(waiting or self.checked_out)
         return self.keys is not None if content == "keys" else bool(getattr(self, content))
 
     @property

@@ -15,6 +15,7 @@ from broker.actions.shell_words import command_line
 from broker.actions.tasks import history_as_text as as_text
 from broker.actions.tasks.crash_counts import add_crashes
 from broker.actions.tasks.filter_hints import queue_hint, task_hint
+from broker.actions.tasks.retry_as_text import awaiting_worker_lines
 from broker.actions.tasks.run_filters import RunFilters, Since, TaskName, Until, parse_period
 from broker.actions.times import (
     check_not_split,
@@ -60,6 +61,15 @@ class RunSearch(RunFilters, ReadAction, kw_only=True):
         if gap is not None and not client.tasks.size().keep_ms:
             return as_text.HISTORY_DISABLED
         return as_text.gap_text(gap)
+
+    def _failures_warning(self, client: Client, gap: wire.HistoryGap | None) -> str:
+        """Also name the queues with matching lost tasks, which the history does not have yet."""
+        from broker.client.tasks.kept import awaiting_worker
+
+        unkept = awaiting_worker(client, self.task_filter(client))
+        queues = sorted({each.origin for each in unkept if self.selects_task(each.end.task)})
+        lines = self._gap_warning(client, gap), *awaiting_worker_lines(queues)
+        return "; ".join(filter(None, lines))
 
     def _empty_result_hint(self, client: Client) -> str:
         """Return a hint that explains why a search may have found nothing."""
@@ -188,7 +198,7 @@ class ListFailures(RunSearch, kw_only=True):
         return client.tasks.gap(replace(wanted, states=wanted.states or FAILED))
 
     def warning(self, client: Client, answer: list[CauseOutcome]) -> str:
-        return self._gap_warning(client, answer[0].gap if answer else self._gap(client))
+        return self._failures_warning(client, answer[0].gap if answer else self._gap(client))
 
     def act_for_cli(self, client: Client) -> list[CauseOutcome]:
         # Replace `deploy` with the marker's name. The suggested commands are typically run after a

@@ -220,6 +220,8 @@ class ListTasks(RunSearch, kw_only=True):
         return hint
 
     def warning(self, client: Client, answer: TaskListPage) -> str:
+        if self.state and not self._live_state:
+            return self._failures_warning(client, answer.gap)
         return self._gap_warning(client, answer.gap)
 
     def rows(self, answer: TaskListPage) -> Iterable[object]:

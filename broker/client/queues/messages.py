@@ -144,6 +144,18 @@ class Messages(Session):
         page = self.browse(queue, ids=(id,), preview=preview, timeout=timeout)
         return page.messages[0] if page.messages else None
 
+    def _marked_messages(self, queue: str, preview: int = 0) -> Iterator[MessageView]:
+        """Yield the lost and revoked tasks that wait in a queue for a worker to finalize them."""
+        after = None
+        while True:
+            request = partial(p.Browse, queue=queue, after=after, preview=preview, marked=True)
+            page = msgspec.convert(self.call(request, None), PageView)
+            if not all(each.lost or each.revoked for each in page.messages):
+                return  # a node before 0.6.0 has listed the other ready messages
+            yield from page.messages
+            if (after := page.next) is None:
+                return
+
     def _read_payloads(self, queue: str, ids: Iterable[int]) -> Iterator[tuple[int, bytes]]:
         """Yield the ID and the whole payload of those of the messages that are in the queue."""
         left = tuple(ids)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 from uuid import UUID, uuid5
 
@@ -37,6 +38,7 @@ from broker.wire.queues import (
     Reason,
 )
 from broker.wire.search_words import ADDRESS, searchable_text, words_of
+from broker.wire.status import QueueStatus
 from broker.wire.task_ends import CRASH_ERROR, EndState, TaskEnd, sanitize_name
 from broker.wire.tasks import EndedTask, TaskFilter, matches_task_name
 
@@ -46,6 +48,8 @@ if TYPE_CHECKING:
 CLAIM_KEY: Final = "raftmq-again-kept-"
 CLAIM_TTL_S: Final = 366 * 86_400.0
 """A claim is deleted with its message, so this applies only after an interrupted retry."""
+MARKED_MAX: Final = 5000
+"""Bounds the search of a queue in which the members of a large group have been revoked."""
 
 _LOST_REASONS: Final = (LOST_REASON, Reason.DELIVERY_LIMIT.value)
 _NAMESPACE: Final = UUID("0b5c7f0e-3d52-4f0b-8a6e-51c9d2a47e13")
@@ -148,17 +152,39 @@ def search_kept(client: Client, wanted: TaskFilter) -> dict[str, KeptTask]:
     )
 
 
+def lost_in_queues(
+    client: Client, queues: Iterable[QueueStatus], preview: int = 0
+) -> Iterator[MessageView]:
+    """Yield the lost tasks among each queue's first `MARKED_MAX` that wait for finalization."""
+    for queue in queues:
+        if queue.unfinalized and not queue.exclusive:
+            with suppress(NotFound):
+                marked = islice(client._marked_messages(queue.name, preview), MARKED_MAX)
+                yield from (each for each in marked if each.lost)
+
+
 def awaiting_worker(client: Client, wanted: TaskFilter) -> list[KeptTask]:
     """Return matching tasks that were lost with their worker, but that no other has kept yet.
 
-    Only the first few tasks of each worker are known.
+    The list of departed workers lasts only a day, but has the tasks that are being finalized.
     """
-    found = []
-    for gone in client.tasks.gone_workers():
-        places = (Found(each.queue, each.message, "") for each in gone.tasks if not each.task_id)
-        for task in kept_tasks(_messages_at(client, places)):
-            end = replace(task.end, state=EndState.LOST, error=CRASH_ERROR, worker=gone.worker)
-            found.append(task._replace(kept_ms=gone.at_ms, origin=task.place.queue, end=end))
+    if wanted.states and EndState.LOST not in wanted.states:
+        return []
+    departed = {
+        Found(each.queue, each.message, ""): gone
+        for gone in client.tasks.gone_workers()
+        for each in gone.tasks
+        if not each.task_id
+    }
+    waiting = lost_in_queues(client, own_queues(client, having="messages"))
+    tasks = {each.place._replace(state=""): each for each in kept_tasks(waiting)}
+    others = kept_tasks(_messages_at(client, departed.keys() - tasks.keys()))
+    tasks |= {each.place._replace(state=""): each for each in others}
+    found, now_ms = [], int(time.time() * 1000)
+    for place, task in tasks.items():
+        worker, at_ms = (gone.worker, gone.at_ms) if (gone := departed.get(place)) else ("", now_ms)
+        end = replace(task.end, state=EndState.LOST, error=CRASH_ERROR, worker=worker)
+        found.append(task._replace(kept_ms=at_ms, origin=place.queue, end=end))
     return [each for each in found if each.matches(wanted)]
 
 
@@ -183,23 +209,24 @@ def _may_outlive_runs(client: Client, wanted: TaskFilter) -> bool:
 def _messages_at(
     client: Client, places: Iterable[Found], preview: int = 0
 ) -> Iterator[MessageView]:
-    ids: dict[str, list[int]] = {}
-    for place in places:
-        ids.setdefault(place.queue, []).append(place.id)
-    for queue, own in ids.items():
+    for queue, own in _by_queue(places):
         with suppress(NotFound):
             yield from messages_by_id(client, queue, own, preview)
 
 
 def read_contents(client: Client, places: Iterable[Found]) -> Iterator[tuple[Found, Content]]:
     """Yield the whole messages that are still in these places, a few megabytes at a time."""
-    by_queue: dict[str, dict[int, Found]] = {}
-    for place in places:
-        by_queue.setdefault(place.queue, {})[place.id] = place
-    for queue, own in by_queue.items():
+    for queue, own in _by_queue(places):
         with suppress(NotFound):
             for id, payload in client._read_payloads(queue, own):
                 yield own[id], content_of(payload)
+
+
+def _by_queue(places: Iterable[Found]) -> Iterable[tuple[str, dict[int, Found]]]:
+    by_queue: dict[str, dict[int, Found]] = {}
+    for place in places:
+        by_queue.setdefault(place.queue, {})[place.id] = place
+    return by_queue.items()
 
 
 def read_previews(client: Client, places: Iterable[Found]) -> Iterator[tuple[Found, Content]]:

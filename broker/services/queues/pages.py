@@ -32,7 +32,12 @@ Cursor: TypeAlias = "tuple[int, ...] | None"
 
 
 def browse(
-    queue: Queue, state: MessageState, after: Cursor, limit: int, key: str = ""
+    queue: Queue,
+    state: MessageState,
+    after: Cursor,
+    limit: int,
+    key: str = "",
+    marked: bool = False,
 ) -> tuple[list[Seen], Cursor]:
     """Return up to `limit` messages in a state, and the next page's cursor or None.
 
@@ -42,10 +47,13 @@ def browse(
     all others    id               (id,)
 
     With `key`, ready messages of other fairness keys are skipped if the queue tracks that key.
+    With `marked`, the ready messages are those of `PendingFinalizations.marked`, by ID.
     """
     if limit <= 0:
         return [], None
     match state:
+        case MessageState.READY if marked:
+            ids = _marked(queue, after, limit)
         case MessageState.READY:
             ids = _ready(queue, after, limit, key)
         case MessageState.SCHEDULED:
@@ -194,6 +202,12 @@ def _ready(queue: Queue, after: Cursor, limit: int, key_name: str) -> list[int]:
             else:
                 found += scheduler.ready_after(key, priority, start, most)
     return found
+
+
+def _marked(queue: Queue, after: Cursor, limit: int) -> list[int]:
+    if (pending := queue.pending_finalizations) is None:
+        return []
+    return list(islice(pending.marked.ids.at_least(after[-1] + 1 if after else 0), limit))
 
 
 def _scheduled(queue: Queue, after: Cursor, limit: int) -> list[int]:

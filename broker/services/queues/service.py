@@ -54,7 +54,13 @@ _ENDED = int(c.Outcome.ENDED)
 _DONE = (int(c.Outcome.ACK), _ENDED)
 _NOT_URGENT = (*_DONE, int(c.Outcome.BEGUN))
 _MAY_HAVE: dict[QueueContent, Callable[[Queue], object]] = {
-    "messages": lambda queue: queue.ready or queue.checked_out or queue.scheduled or queue.parked,
+    "messages": lambda queue: (
+        queue.ready
+        or queue.checked_out
+        or queue.scheduled
+        or queue.parked
+        or queue.pending_finalizations
+    ),
     "checked_out": lambda queue: queue.checked_out,
     "scheduled": lambda queue: queue.scheduled,
     "set_aside": lambda queue: queue.aside is not None and queue.aside.lists,

@@ -208,10 +208,11 @@ class QueueStateView:
         after: tuple[int, ...] | None,
         limit: int,
         key: str = "",
+        marked: bool = False,
     ) -> tuple[list[Seen], tuple[int, ...] | None]:
         """Return a page of a queue's messages and the next page's cursor; see `pages.py`."""
         found = self._state.queues.get(queue)
-        return ([], None) if found is None else browse(found, state, after, limit, key)
+        return ([], None) if found is None else browse(found, state, after, limit, key, marked)
 
     def message_state(self, queue: int, id: int) -> Seen | None:
         """Return the state of a message, or None if it is not in this queue."""

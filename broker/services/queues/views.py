@@ -103,7 +103,7 @@ class QueueViews:
             batch_max = BATCH if state in _ORDERED else wire.SCANNED_MAX
             count = min(batch_max, wire.SCANNED_MAX - page.looked)
             batch, following = view.machine[QueueMachine].view.browse(
-                question.queue, state, cursor, count, question.key
+                question.queue, state, cursor, count, question.key, question.marked
             )
             for place, seen in enumerate(batch, start=1):
                 cursor = seen.cursor

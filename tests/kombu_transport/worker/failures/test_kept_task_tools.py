@@ -1,10 +1,12 @@
 """Tests of retrying, dismissing, erasing and reporting kept tasks, with stock settings."""
 
+import json
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
+from celery import chord
 from msgspec.structs import replace
 
 from broker.actions.tasks.dismiss import DismissTasks
@@ -120,6 +122,39 @@ def test_workflow_retry_and_dismissal_report_a_lost_step_whose_queue_has_no_work
     site.wait_for(step, "lost")
     done = DismissTasks(lost=True).act(site.client)
     assert (done.removed, done.awaiting_worker, done.incomplete) == (1, [], False)
+
+
+def test_searches_find_a_lost_part_whose_queue_has_no_worker(site, monkeypatch):
+    worker, paths = site.worker(), [site.directory / name for name in ("done", "lost", "body")]
+    done, lost, body = (
+        site.app.signature("run", (str(path), "wait", times), immutable=True)
+        for path, times in zip(paths, (0, 1, 0), strict=True)
+    )
+    header = chord([done, lost], body, app=site.app)().parent
+    site.paths[header[1].id] = paths[1]
+    site.wait_for(header[0], "success")
+    site.wait_running(header[1])
+    worker.kill()
+    eventually(site.client.tasks.gone_workers, 40, "the loss")
+    for words, warns in (
+        (("failures",), True),
+        (("list", "--state", "lost"), True),
+        (("list", "--state", "failed", "--json"), True),
+        (("list", "--state", "succeeded"), False),
+        (("failures", "--task", "other"), False),
+    ):
+        shown = command(site, "task", *words)
+        assert (shown.returncode, "a worker for queue 'celery'" in shown.stderr) == (0, warns), (
+            words
+        )
+    stages = command(site, "task", "stages", header.id).stdout
+    assert "1 lost, 1 succeeded" in stages
+    (listed,) = json.loads(command(site, "task", "workflows", "--json").stdout)["workflows"]
+    assert (listed["id"], listed["finished"], listed["failed"]) == (header.id, 2, 1)
+    monkeypatch.setattr(type(site.client.tasks), "gone_workers", lambda _: [])  # as a day later
+    for action in (RunAgain(state="lost"), RunAgain(workflow=header.id), DismissTasks(lost=True)):
+        answer = action.act(site.client)
+        assert (answer.awaiting_worker, answer.incomplete) == (["celery"], True), action
 
 
 def test_doctor_admits_that_it_has_not_read_the_names_of_all_kept_tasks(tmp_path):

@@ -1,0 +1,42 @@
+"""Tests of listing the tasks that wait in a queue only for a worker to finalize them."""
+
+from functools import partial
+
+import pytest
+from msgspec.structs import replace
+
+from broker import protocol as p
+from broker.client.queues.messages import Messages
+from broker.wire.commands import Outcome
+from tests.broker.services.history.task_cluster import TaskCluster
+
+LOST = 250  # more than two pages
+
+
+@pytest.fixture(scope="module")
+def queue():
+    """Return an operator's session, and the IDs of the lost tasks among three ready ones."""
+    cluster = TaskCluster()
+    worker, operator = cluster.worker(), cluster.worker(name="other", queues=())
+    started = worker.get(LOST + 3)[:LOST]
+    worker.settle(started, Outcome.BEGUN)
+    cluster.lose("n1", worker.identity)
+    cluster.run_until(lambda: cluster.machine().workers.gone)
+    return operator, [each.id for each in started]
+
+
+def test_listing_has_each_lost_task_once_and_no_other(queue):
+    operator, lost = queue
+    assert [each.id for each in Messages._marked_messages(operator, "q")] == lost
+    assert len(operator.call(partial(p.Browse, queue="q"))["messages"]) == 3
+
+
+def test_node_that_ignores_the_option_yields_nothing(queue, monkeypatch):
+    operator, _ = queue
+    call = operator.call
+
+    def call_earlier_node(build, timeout):
+        return call(lambda seq: replace(build(seq), marked=False))
+
+    monkeypatch.setattr(operator, "call", call_earlier_node)
+    assert not list(Messages._marked_messages(operator, "q"))
