@@ -544,6 +544,12 @@ def count_text(count: int, noun: str) -> str:
     return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
+def counted_names_text(counts: Mapping[str, int], most: int) -> str:
+    """Format the first names with their counts, such as `1,200 pay, 3 mail, ...`."""
+    names = [f"{count:,} {printable(name)}" for name, count in counts.items()]
+    return ", ".join(names[:most]) + (", ..." if names[most:] else "")
+
+
 def percent_text(share: float) -> str:
     """Format a share as a whole percentage, with "<1%" and ">99%" instead of 0% or 100%."""
     percent = f"{share:.0%}"

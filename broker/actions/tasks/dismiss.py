@@ -20,7 +20,7 @@ from broker.task_model.headers import listed_task_name
 from broker.wire import queues as wire
 from broker.wire.access import Role
 from broker.wire.queues import LOST_OUTCOME, LOST_TASKS
-from broker.wire.status import count_text, excerpt, printable
+from broker.wire.status import count_text, counted_names_text, excerpt
 from broker.wire.tasks import TaskFilter, matches_task_name
 
 if TYPE_CHECKING:
@@ -246,9 +246,7 @@ def _check_finalized(client: Client, task_ids: tuple[str, ...]) -> None:
 def _consequences(seen: DismissedView) -> tuple[str, ...]:
     lines = [*link_lines(_SUCCESSORS, seen.successors, seen.unknown), *_in_flight_lines(seen)]
     if seen.lost:
-        names = [f"{count:,} {printable(name)}" for name, count in seen.lost.items()]
-        more = ", ..." if names[NAMES_SHOWN:] else ""
-        lines.append(f"lost: {', '.join(names[:NAMES_SHOWN])}{more}. {LOST_OUTCOME}")
+        lines.append(f"lost: {counted_names_text(seen.lost, NAMES_SHOWN)}. {LOST_OUTCOME}")
     if seen.not_found:
         lines.append(not_found_text(seen.not_found))
     return (*lines, *awaiting_worker_lines(seen.awaiting_worker))

@@ -18,7 +18,7 @@ from broker.errors import ConfigError
 from broker.wire.access import Role
 from broker.wire.encoded_bodies import DECOMPRESSED_MAX
 from broker.wire.erasure import Remaining
-from broker.wire.status import count_text, printable
+from broker.wire.status import count_text, counted_names_text, printable
 
 if TYPE_CHECKING:
     from broker.client import Client
@@ -234,8 +234,7 @@ def _names_text(names: Sequence[str]) -> str:
 
 
 def _amounts_text(seen: ErasureView) -> str:
-    names = [f"{count:,} {printable(name)}" for name, count in seen.names.items()]
-    listed = ", ".join(names[:NAMES_SHOWN]) + (", ..." if names[NAMES_SHOWN:] else "")
+    listed = counted_names_text(seen.names, NAMES_SHOWN)
     others = (
         (seen.results, "result"),
         (seen.dead_letters, "dead letter"),

@@ -20,7 +20,7 @@ from broker.errors import ConfigError
 from broker.wire.access import Role
 from broker.wire.queues import LOST_TASKS
 from broker.wire.retry_effects import SKIP_ERRBACKS, RetryEffects
-from broker.wire.status import count_text, printable
+from broker.wire.status import count_text, counted_names_text, printable
 from broker.wire.tasks import HistoryGap
 
 if TYPE_CHECKING:
@@ -221,9 +221,7 @@ class RunAgain(RunFilters, kw_only=True):
             )
         # Pin the period, so that tasks that fail during the confirmation prompt are not included.
         self.since, self.until = str(seen.since_ms), str(seen.until_ms)
-        names = [f"{count:,} {printable(name)}" for name, count in seen.names.items()]
-        more = ", ..." if names[NAMES_SHOWN:] else ""
-        notes = _shortened(seen, ", ".join(names[:NAMES_SHOWN]) + more)
+        notes = _shortened(seen, counted_names_text(seen.names, NAMES_SHOWN))
         if seen.lost:
             notes.append(f"{seen.lost:,} lost, which may have run partly or even finished")
         if seen.cleared:
