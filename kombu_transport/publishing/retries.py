@@ -1,6 +1,7 @@
 """Publish retries for follow-up messages that the broker temporarily cannot accept.
 
     the broker is unreachable     retry for as long as a task would retry storing its result
+    its queue is full             the same, except in `without_waiting_for_queues`
     a node is critically full     retry for `SPACE_WAIT_S`
     the rejection is permanent    do not retry
 
@@ -11,7 +12,8 @@ individually, so the tasks of a group that were already confirmed are not resent
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
@@ -22,6 +24,7 @@ from kombu_transport.errors import (
     NotQueued,
     ResultsUnavailable,
     StorageFull,
+    is_exhausted,
     is_permanent,
 )
 from kombu_transport.runtime.retry_policy import SpaceWait, pause_s
@@ -29,7 +32,23 @@ from kombu_transport.runtime.retry_policy import SpaceWait, pause_s
 IS_FOLLOW_UP: ContextVar[bool] = ContextVar("raftmq_follows", default=False)
 """Whether a worker is sending a task's follow-up messages, such as a retry or a callback."""
 
+_WAITS_FOR_QUEUES: ContextVar[bool] = ContextVar("raftmq_waits_for_queues", default=True)
+
 T = TypeVar("T")
+
+
+@contextmanager
+def without_waiting_for_queues() -> Iterator[None]:
+    """Raise the rejection by a full queue, which the waiting worker itself may have to drain."""
+    token = _WAITS_FOR_QUEUES.set(False)
+    try:
+        yield
+    finally:
+        _WAITS_FOR_QUEUES.reset(token)
+
+
+def is_queue_full(error: BaseException) -> bool:
+    return is_exhausted(error) and not isinstance(error, StorageFull)
 
 
 def publish_with_retries(app: Any, producer: Any, send: Callable[[], T]) -> T:
@@ -53,7 +72,8 @@ def publish_with_retries(app: Any, producer: Any, send: Callable[[], T]) -> T:
                 raise
             lost = 0
         except Exception as error:
-            if not is_temporary(app, error):
+            is_left_to_caller = is_queue_full(error) and not _WAITS_FOR_QUEUES.get()
+            if is_left_to_caller or not is_temporary(app, error):
                 raise
             lost += 1
             time.sleep(_pause_s(app, error, lost))

@@ -24,6 +24,7 @@ from celery.exceptions import TimeLimitExceeded
 
 from broker.wire.queues import REMOVED, removal_reason
 from broker.wire.task_ends import EndState
+from kombu_transport.publishing.retries import is_queue_full
 from kombu_transport.runtime.run_states import Event, Settlement
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.delayed_calls import DelayedCalls, retry_delay_s
@@ -294,7 +295,7 @@ def _continues_workflow(plan: Plan) -> bool:
 def _cannot_continue(job: _Job, error: Exception) -> bool:
     """Return whether a success can never be stored, or passed on to the task's successors."""
     if job.reason is not FinalizeReason.MERGED:
-        return not is_interruption(job.request.task.backend, error)
+        return not (is_interruption(job.request.task.backend, error) or is_queue_full(error))
     # Celery raises these for a signature with invalid arguments or an unknown queue.
     return isinstance(error, TypeError | ValueError | LookupError) or is_hopeless(error)
 

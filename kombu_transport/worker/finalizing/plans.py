@@ -15,6 +15,7 @@ from broker.wire.queues import REMOVED
 from broker.wire.task_ends import EndState
 from kombu_transport.errors import is_access_refused, is_permanent
 from kombu_transport.message import HAS_RETURNED
+from kombu_transport.publishing.retries import without_waiting_for_queues
 from kombu_transport.publishing.steps import Steps
 from kombu_transport.worker.canvas.follow_ups import send_follow_up, send_successors
 from kombu_transport.worker.canvas.late_parts import LostRun, repair_chords
@@ -94,10 +95,12 @@ class Execution:
             result = rule.error(f"{rule.text} Its dead letter was rejected: {error}")
             self._outcome = self._outcome._replace(result=result, note=result)
 
+    @without_waiting_for_queues()
     def _send_successors(self) -> None:
         context = self._without(*(self._claim.cleared if self._claim else ()))
         send_successors(self._request.app, context, self._outcome.result)
 
+    @without_waiting_for_queues()
     def _send_claimed(self) -> None:
         assert self._claim is not None
         app = self._request.app

@@ -106,6 +106,7 @@ def _call_hook(task: Any, hook: Callable[..., Any], /, *args: Any, **kwargs: Any
     except Exception as error:
         if isinstance(error, Ignore):
             _note_ignored(task, task.request, error)
+        _escape_if_retry_is_unsent(task, task.request, error)
         attach_stored_failure(task.request, error)
         claim_error(task, error)
         raise

@@ -99,6 +99,16 @@ def then(self, name, gate, action):
     return name
 
 
+class RetriesBeforeStart(app.Task):
+    def before_start(self, task_id, args, kwargs):
+        run(args[0])
+        raise self.retry(countdown=0, queue="full")
+
+
+@app.task(name="retrying hook", shared=False, base=RetriesBeforeStart)
+def never_starts(*_): ...
+
+
 @app.task(name="contested", shared=False, bind=True, acks_late=True)
 def contested(self, name, original, redelivery):
     """End each delivery in its own way, once the gate of that name opens. A retry fails."""

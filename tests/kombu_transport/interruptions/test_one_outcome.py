@@ -225,10 +225,12 @@ def test_soft_time_limit_after_claim_calls_no_errback(site):
     result = workflow.delay()
     site.wait_for("paid")
     time.sleep(3)
+    assert call(app, "early", "other").delay().get(timeout=WAIT_S) == "other"
     site.client.purge_queue("full")
     assert result.parent.get(timeout=WAIT_S) == "paid"
     site.wait_drained()
-    assert (site.runs(), site.cluster.queue("full").ready) == (Counter(["paid", "linked"]), 1)
+    runs = Counter(["paid", "linked", "other"])
+    assert (site.runs(), site.cluster.queue("full").ready) == (runs, 1)
 
 
 def test_claim_is_deleted_after_success(site):
@@ -318,8 +320,11 @@ def test_own_error_after_retry_calls_errback(site):
     site.wait_for("undo-x")
 
 
-@pytest.mark.parametrize("acks_late", [False, long_case(True)])
-def test_soft_time_limit_while_sending_a_claimed_retry_calls_no_errback(site, acks_late):
+@pytest.mark.parametrize(
+    ("task", "acks_late"),
+    [("then", False), long_case("then", True), long_case("retrying hook", False)],
+)
+def test_soft_time_limit_while_sending_a_claimed_retry_calls_no_errback(site, task, acks_late):
     """After a crash, the claim would send that retry, whose successors then follow the errback."""
     app = site.start().producer()
     worker = site.worker(settings={"task_acks_late": acks_late})
@@ -327,10 +332,11 @@ def test_soft_time_limit_while_sending_a_claimed_retry_calls_no_errback(site, ac
     site.client.set_policy("full", "^full$", {"max-length": 1, "overflow": "reject-publish"})
     eventually(lambda: site.cluster.queue("full").policy, 10, "the policy")
     site.client.publish(b"filler", routing_key="full")
-    workflow = order(app, "then", "paid", "", "retry in full queue")
+    workflow = order(app, task, "paid", "", "retry in full queue")
     workflow.tasks[0].set(soft_time_limit=2)
     workflow.delay()
     eventually(lambda: "SoftTimeLimitExceeded" in worker.log(), WAIT_S, "the limit")
+    assert call(app, "early", "other").delay().get(timeout=WAIT_S) == "other"
     site.client.purge_queue("full")
     site.wait_drained()
-    assert (site.runs(), site.cluster.queue("full").ready) == (Counter(["paid"]), 1)
+    assert (site.runs(), site.cluster.queue("full").ready) == (Counter(["paid", "other"]), 1)
