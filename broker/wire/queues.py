@@ -478,9 +478,9 @@ class Browse(ClientOperation, frozen=True, tag=26):
     """
     whole: bool = False
     """Reply with a `PayloadPage` of the messages in `ids`. Nodes before 0.6.0 ignore it."""
-    marked: bool = False
-    """List the ready messages that wait only for a worker to finalize them, which other listings
-    omit, oldest first. Nodes before 0.6.0 ignore it.
+    lost: bool = False
+    """List the lost tasks that wait for a worker to finalize them, which other listings omit,
+    oldest first. Nodes before 0.6.0 ignore it.
     """
 
 
@@ -865,7 +865,7 @@ class BrowseQuestion(msgspec.Struct, frozen=True, array_like=True):
     key: str = ""
     brief: bool = False
     whole: bool = False
-    marked: bool = False
+    lost: bool = False
 
 
 class CountQuestion(msgspec.Struct, frozen=True, array_like=True):

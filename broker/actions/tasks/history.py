@@ -57,19 +57,15 @@ class RunSearch(RunFilters, ReadAction, kw_only=True):
         check_not_split("until", self.until, self.words)
         self.containing, self.words = " ".join((self.containing, *self.words)).strip(), ()
 
-    def _gap_warning(self, client: Client, gap: wire.HistoryGap | None) -> str:
-        if gap is not None and not client.tasks.size().keep_ms:
-            return as_text.HISTORY_DISABLED
-        return as_text.gap_text(gap)
-
-    def _failures_warning(self, client: Client, gap: wire.HistoryGap | None) -> str:
-        """Also name the queues with matching lost tasks, which the history does not have yet."""
+    def _gap_warning(self, client: Client, gap: wire.HistoryGap | None, *, for_lost: bool) -> str:
+        """Describe what the history lacks. `for_lost` adds the lost tasks that await a worker."""
         from broker.client.tasks.kept import awaiting_worker
 
-        unkept = awaiting_worker(client, self.task_filter(client))
+        is_disabled = gap is not None and not client.tasks.size().keep_ms
+        text = as_text.HISTORY_DISABLED if is_disabled else as_text.gap_text(gap)
+        unkept = awaiting_worker(client, self.task_filter(client)) if for_lost else []
         queues = sorted({each.origin for each in unkept if self.selects_task(each.end.task)})
-        lines = self._gap_warning(client, gap), *awaiting_worker_lines(queues)
-        return "; ".join(filter(None, lines))
+        return "; ".join(filter(None, (text, *awaiting_worker_lines(queues))))
 
     def _empty_result_hint(self, client: Client) -> str:
         """Return a hint that explains why a search may have found nothing."""
@@ -148,7 +144,7 @@ class ListRuns(RunSearch, kw_only=True):
         return "" if answer.runs else self._empty_result_hint(client)
 
     def warning(self, client: Client, answer: RunPage) -> str:
-        return self._gap_warning(client, answer.gap)
+        return self._gap_warning(client, answer.gap, for_lost=bool(self.state))
 
     def rows(self, answer: RunPage) -> Iterable[object]:
         return answer.runs
@@ -198,7 +194,8 @@ class ListFailures(RunSearch, kw_only=True):
         return client.tasks.gap(replace(wanted, states=wanted.states or FAILED))
 
     def warning(self, client: Client, answer: list[CauseOutcome]) -> str:
-        return self._failures_warning(client, answer[0].gap if answer else self._gap(client))
+        gap = answer[0].gap if answer else self._gap(client)
+        return self._gap_warning(client, gap, for_lost=True)
 
     def act_for_cli(self, client: Client) -> list[CauseOutcome]:
         # Replace `deploy` with the marker's name. The suggested commands are typically run after a

@@ -220,9 +220,8 @@ class ListTasks(RunSearch, kw_only=True):
         return hint
 
     def warning(self, client: Client, answer: TaskListPage) -> str:
-        if self.state and not self._live_state:
-            return self._failures_warning(client, answer.gap)
-        return self._gap_warning(client, answer.gap)
+        has_runs = bool(self.state) and not self._live_state
+        return self._gap_warning(client, answer.gap, for_lost=has_runs)
 
     def rows(self, answer: TaskListPage) -> Iterable[object]:
         return answer.tasks

@@ -148,7 +148,7 @@ class RunAgain(RunFilters, kw_only=True):
         }
         chosen.leftovers = [run for run in chosen.leftovers if run in chosen.verdicts]
         runs = chosen.runs(Verdict.SENT)
-        if id and not runs and not warnings:
+        if id and not (runs or warnings or unkept):
             warnings = _other_obstacles(client, id, has_retries=bool(chosen.verdicts))
         reader = EffectReader(client)
         reader.read_chords(run.links for run in runs)

@@ -144,15 +144,15 @@ class Messages(Session):
         page = self.browse(queue, ids=(id,), preview=preview, timeout=timeout)
         return page.messages[0] if page.messages else None
 
-    def _marked_messages(self, queue: str, preview: int = 0) -> Iterator[MessageView]:
-        """Yield the lost and revoked tasks that wait in a queue for a worker to finalize them."""
+    def _lost_pages(self, queue: str, preview: int = 0) -> Iterator[list[MessageView]]:
+        """Yield the lost tasks that wait in a queue for a worker. A page can be empty."""
         after = None
         while True:
-            request = partial(p.Browse, queue=queue, after=after, preview=preview, marked=True)
+            request = partial(p.Browse, queue=queue, after=after, preview=preview, lost=True)
             page = msgspec.convert(self.call(request, None), PageView)
-            if not all(each.lost or each.revoked for each in page.messages):
-                return  # a node before 0.6.0 has listed the other ready messages
-            yield from page.messages
+            if not all(each.lost for each in page.messages):
+                return  # a node before 0.6.0 has listed the ready messages
+            yield page.messages
             if (after := page.next) is None:
                 return
 

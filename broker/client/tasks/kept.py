@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from itertools import islice
+from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 from uuid import UUID, uuid5
 
@@ -48,8 +48,6 @@ if TYPE_CHECKING:
 CLAIM_KEY: Final = "raftmq-again-kept-"
 CLAIM_TTL_S: Final = 366 * 86_400.0
 """A claim is deleted with its message, so this applies only after an interrupted retry."""
-MARKED_MAX: Final = 5000
-"""Bounds the search of a queue in which the members of a large group have been revoked."""
 
 _LOST_REASONS: Final = (LOST_REASON, Reason.DELIVERY_LIMIT.value)
 _NAMESPACE: Final = UUID("0b5c7f0e-3d52-4f0b-8a6e-51c9d2a47e13")
@@ -152,15 +150,14 @@ def search_kept(client: Client, wanted: TaskFilter) -> dict[str, KeptTask]:
     )
 
 
-def lost_in_queues(
+def lost_pages(
     client: Client, queues: Iterable[QueueStatus], preview: int = 0
-) -> Iterator[MessageView]:
-    """Yield the lost tasks among each queue's first `MARKED_MAX` that wait for finalization."""
+) -> Iterator[list[MessageView]]:
+    """Yield the lost tasks that wait in these queues for a worker to finalize them."""
     for queue in queues:
         if queue.unfinalized and not queue.exclusive:
             with suppress(NotFound):
-                marked = islice(client._marked_messages(queue.name, preview), MARKED_MAX)
-                yield from (each for each in marked if each.lost)
+                yield from client._lost_pages(queue.name, preview)
 
 
 def awaiting_worker(client: Client, wanted: TaskFilter) -> list[KeptTask]:
@@ -176,7 +173,7 @@ def awaiting_worker(client: Client, wanted: TaskFilter) -> list[KeptTask]:
         for each in gone.tasks
         if not each.task_id
     }
-    waiting = lost_in_queues(client, own_queues(client, having="messages"))
+    waiting = chain.from_iterable(lost_pages(client, own_queues(client, having="messages")))
     tasks = {each.place._replace(state=""): each for each in kept_tasks(waiting)}
     others = kept_tasks(_messages_at(client, departed.keys() - tasks.keys()))
     tasks |= {each.place._replace(state=""): each for each in others}

@@ -103,7 +103,7 @@ class QueueViews:
             batch_max = BATCH if state in _ORDERED else wire.SCANNED_MAX
             count = min(batch_max, wire.SCANNED_MAX - page.looked)
             batch, following = view.machine[QueueMachine].view.browse(
-                question.queue, state, cursor, count, question.key, question.marked
+                question.queue, state, cursor, count, question.key, question.lost
             )
             for place, seen in enumerate(batch, start=1):
                 cursor = seen.cursor
@@ -193,6 +193,8 @@ class QueueViews:
         self, view: View, question: wire.BrowseQuestion, seen: wire.Seen
     ) -> wire.MessageView | None:
         """Return the view of a message, or None if the filters exclude it."""
+        if question.lost and not seen.lost:
+            return None
         published_ms = view.machine.time_of(seen.id)
         # Clock skew can put an entry's timestamp ahead of the local clock.
         if question.older_ms and self._cluster.unix_ms - published_ms < question.older_ms:

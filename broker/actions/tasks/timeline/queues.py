@@ -23,7 +23,7 @@ from broker.actions.tasks.timeline.views import WAITING
 from broker.client import Client
 from broker.client.queues.selection import messages_by_id
 from broker.client.queues.statuses import own_queues
-from broker.client.tasks.kept import lost_in_queues
+from broker.client.tasks.kept import lost_pages
 from broker.client.tasks.status_context import StatusContext
 from broker.errors import NotFound, PreconditionFailed
 from broker.wire.live_tasks import ROWS_MAX, LiveFilter, LiveTask, Stage
@@ -176,8 +176,12 @@ class QueueReader:
                 if not is_whole and (count := getattr(queues[name], state)) > looked:
                     partial.append(PartialScan(name, state, count, looked))
             unread += (each for each in partial if not rules_out(each))
-        lost = lost_in_queues(self._client, queues.values(), preview)
-        yield from (each for each in lost if each.task_id)
+        ends = self._limits.search_deadline()
+        for messages in lost_pages(self._client, queues.values(), preview):
+            yield from (each for each in messages if each.task_id)
+            if time.monotonic() >= ends:
+                self._limits.note_gap("The search for lost tasks that await a worker timed out.")
+                break
 
     def search_headers(
         self, scan: PartialScan, root_id: str, accepts: Callable[[LiveTask], bool]

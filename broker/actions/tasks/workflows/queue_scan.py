@@ -52,6 +52,11 @@ class QueueScan(QueueReader):
         return iter(self.selected)
 
     def _add(self, message: MessageView) -> None:
+        if message.lost:  # its chain or group is not open, and the history lacks its failure
+            self._limits.note_gap(
+                f"Workflows may be missing until a worker for queue {message.queue} has finalized "
+                "its lost tasks."
+            )
         group_id = sanitize_name(message.headers.get("group"))
         if len(message.body) >= PREVIEW and group_id not in self.groups:
             self._large += 1

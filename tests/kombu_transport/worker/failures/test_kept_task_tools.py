@@ -139,6 +139,7 @@ def test_searches_find_a_lost_part_whose_queue_has_no_worker(site, monkeypatch):
     for words, warns in (
         (("failures",), True),
         (("list", "--state", "lost"), True),
+        (("history", "--state", "lost"), True),
         (("list", "--state", "failed", "--json"), True),
         (("list", "--state", "succeeded"), False),
         (("failures", "--task", "other"), False),
@@ -149,7 +150,9 @@ def test_searches_find_a_lost_part_whose_queue_has_no_worker(site, monkeypatch):
         )
     stages = command(site, "task", "stages", header.id).stdout
     assert "1 lost, 1 succeeded" in stages
-    (listed,) = json.loads(command(site, "task", "workflows", "--json").stdout)["workflows"]
+    found = json.loads(command(site, "task", "workflows", "--json").stdout)
+    ((listed,), (gap,)) = found["workflows"], found["gaps"]
+    assert "a worker for queue celery" in gap
     assert (listed["id"], listed["finished"], listed["failed"]) == (header.id, 2, 1)
     monkeypatch.setattr(type(site.client.tasks), "gone_workers", lambda _: [])  # as a day later
     for action in (RunAgain(state="lost"), RunAgain(workflow=header.id), DismissTasks(lost=True)):
