@@ -52,6 +52,7 @@ from kombu_transport.worker.hold import Hold
 from kombu_transport.worker.outcome import claims, decision
 from kombu_transport.worker.outcome.claims import AlreadyDecided
 from kombu_transport.worker.outcome.facts import DecisionCause, TaskOutcome
+from kombu_transport.worker.outcome.late_runs import is_decided_elsewhere
 from kombu_transport.worker.outcome.unsent_steps import (
     ChordBlocked,
     Unreported,
@@ -380,7 +381,7 @@ def finish(request: Any, outcome: EndState) -> None:
         if message.run_state.phase is not Phase.REPORTING:
             return
         assert request.raftmq.lifecycle is not None
-        if message.has_begun:
+        if message.has_begun and not is_decided_elsewhere(request.raftmq.error):
             run = message.run_id, outcome, request.id, message.delivery.end
             request.raftmq.lifecycle.recent_runs.append(run)
         if message.run_state.settlement is None:  # the pool lost it before accepting it

@@ -27,7 +27,7 @@ from broker.task_model.status import (
 from broker.task_model.workflows import parse_links, parse_signature
 from broker.wire.queues import DEAD_LETTER, DEATHS, Ending, MessageView, removal_reason
 from broker.wire.task_ends import EndState
-from kombu_transport.message import Message
+from kombu_transport.message import FENCING_TOKEN, Message
 from kombu_transport.publishing.broker_requests import is_live, live_messages
 from kombu_transport.publishing.steps import NOTE_S
 from kombu_transport.reconnection import waiting_until_stopping
@@ -261,12 +261,23 @@ class Evidence:
 
     def adopt_run(self) -> bool:
         """Have a run that is still active in this worker settle the message."""
-        for running in (each.message for each in active_requests()):
-            if isinstance(running, Message) and running.is_redelivered_as(self._message):
+        for run in active_requests():
+            running = run.message
+            is_same = isinstance(running, Message) and running.is_redelivered_as(self._message)
+            if is_same and not self._is_given_up(run):
                 self._log_running("this worker")
                 adopt_redelivery(running, self._message)
                 return True
         return False
+
+    def _is_given_up(self, run: Any) -> bool:
+        """Return whether a finalizer has claimed the run's loss, which the run cannot complete."""
+        if not claims.is_guarded(run.task, run._context):
+            return False
+        client = self._message.client
+        with waiting_until_stopping(client.timeout):
+            winner = claims.decide(client, run._context, None)
+        return winner is not None and winner.token > run._context.get(FENCING_TOKEN)
 
     def recent_end(self) -> EndState | None:
         recent = tuple(self._message.lifecycle.recent_runs)

@@ -113,9 +113,14 @@ def _call_hook(task: Any, hook: Callable[..., Any], /, *args: Any, **kwargs: Any
 
 
 def _note_ignored(task: Any, context: Any, error: BaseException) -> None:
-    is_decided = isinstance(error, claims.AlreadyDecided)
-    if not (is_decided or error.args in ((FINISHED_LATE,), (SUPERSEDED,))):  # by another run
+    if not is_decided_elsewhere(error):
         note_if_part(task, context, error)
+
+
+def is_decided_elsewhere(error: BaseException | None) -> bool:
+    """Return whether a run has ended with this error because another delivery has its outcome."""
+    is_aborted = isinstance(error, Ignore) and error.args in ((FINISHED_LATE,), (SUPERSEDED,))
+    return is_aborted or isinstance(error, claims.AlreadyDecided)
 
 
 def _guarded(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:

@@ -19,6 +19,7 @@ from broker.client.tasks.retry import run_again
 from broker.task_model.status import SLACK_MS
 from broker.wire.queues import LOST_TASKS, PREVIEW_MAX
 from kombu_transport.worker.failures import late_successes
+from kombu_transport.worker.outcome.late_runs import FINISHED_LATE
 from tests.bench.redis_server import redis_is_installed, redis_server
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import eventually
@@ -217,6 +218,24 @@ def test_lost_task_is_kept_if_its_worker_dies_while_calling_errbacks(site):
     result = (first | site.task("part", "next")).delay().parent
     site.settle(lambda: site.states(result))
     assert (site.states(result), site.kept(), site.runs()) == (["lost"], [result.id], ["run0"])
+
+
+@pytest.mark.parametrize("has_ended", [True, False], ids=["ended", "running"])
+def test_cut_off_worker_completes_the_loss_that_a_dead_worker_has_claimed(site, has_ended):
+    first = site.task("end", "wait", "").on_error(site.task("deadly_errback"))
+    (first.on_error(site.task("part", "undo")) | site.task("part", "next")).delay()
+    eventually(site.runs, 30, "the run")
+    cut_off, gate = site.worker, Path(f"{site.path}.gate")
+    cut_off.process.send_signal(signal.SIGSTOP)  # its pool process continues
+    site.start_worker().process.wait(30)
+    if has_ended:
+        gate.touch()
+        eventually(lambda: FINISHED_LATE in cut_off.log(), 30, "the end of the run")
+    cut_off.process.send_signal(signal.SIGCONT)
+    eventually(site.kept, 30, "the loss")
+    gate.touch()
+    site.settle(lambda: "undo" in site.runs() and FINISHED_LATE in cut_off.log())
+    assert site.runs() == ["run0", "undo"]
 
 
 @pytest.mark.parametrize(
