@@ -45,6 +45,7 @@ from kombu_transport.worker.failures.dead_letters import (
     requeues_on_timeout,
     retries_on_worker_lost,
 )
+from kombu_transport.worker.failures.late_successes import remove_once_kept
 from kombu_transport.worker.finalizing.callback_context import exception_info, task_context
 from kombu_transport.worker.finalizing.evidence import Evidence, facts_of
 from kombu_transport.worker.finalizing.reasons import FinalizeReason
@@ -52,7 +53,7 @@ from kombu_transport.worker.hold import Hold
 from kombu_transport.worker.outcome import claims, decision
 from kombu_transport.worker.outcome.claims import AlreadyDecided
 from kombu_transport.worker.outcome.facts import DecisionCause, TaskOutcome
-from kombu_transport.worker.outcome.late_runs import is_decided_elsewhere
+from kombu_transport.worker.outcome.late_runs import SucceededLate, is_decided_elsewhere
 from kombu_transport.worker.outcome.unsent_steps import (
     ChordBlocked,
     Unreported,
@@ -296,6 +297,8 @@ def fail(
         return _interrupt(request, *error.args)
     if isinstance(error, Hold):
         return _hold(request, error.seconds)
+    if isinstance(error, SucceededLate):
+        remove_once_kept(request)
     if isinstance(error, AlreadyDecided):
         worker_state.task_ready(request)
         return finalize(request, FinalizeReason.REDELIVERED)

@@ -40,7 +40,7 @@ from kombu_transport.worker.canvas.django_chords import reading_primary
 from kombu_transport.worker.canvas.late_parts import LostRun, repair_chords
 from kombu_transport.worker.delayed_calls import DelayedCalls
 from kombu_transport.worker.outcome.facts import CONTINUED
-from kombu_transport.worker.outcome.late_runs import FINISHED_LATE
+from kombu_transport.worker.outcome.late_runs import FINISHED_LATE, remove_kept
 from kombu_transport.worker.outcome.unsent_steps import abilities_of
 from kombu_transport.worker.step_keys import call_of_kept
 
@@ -105,10 +105,19 @@ def check_after_start(consumer: Any) -> None:
         _checks.add(delay_s, check)
 
 
+def remove_once_kept(request: Any) -> None:
+    """Remove a task whose run has succeeded too late to continue, even if it is not kept yet."""
+    _repeat_check(request.app, partial(remove_kept, request.id, request.message.run_id.message_id))
+
+
 def _check_repeatedly(app: Any, runs: list[_Run]) -> None:
-    check = partial(_check, app, partial(_remove_finished, app, runs, set()))
-    for delay_s in CHECK_AFTER_S if runs else ():
-        _checks.add(delay_s, check)
+    if runs:
+        _repeat_check(app, partial(_remove_finished, app, runs, set()))
+
+
+def _repeat_check(app: Any, act: Callable[[Client], None]) -> None:
+    for delay_s in CHECK_AFTER_S:
+        _checks.add(delay_s, partial(_check, app, act))
 
 
 def _check(app: Any, act: Callable[[Client], None]) -> None:

@@ -77,6 +77,10 @@ _HAS_CLAIMED: Final = "raftmq_has_claimed"
 _HAS_FAILED: Final = "raftmq_has_failed"
 
 
+class SucceededLate(Ignore):
+    """Reports to the worker's main process that a run has succeeded after it was given up."""
+
+
 def guard_tracers(app: Any) -> None:
     """Make the tracers that Celery has built for this process claim each guarded success."""
     for task in app.tasks.values():
@@ -349,15 +353,15 @@ def _claim_success(task: Any, value: Any) -> None:
         vars(context), EndState.SUCCESS, sent_ms, context.hostname, is_redacted=True
     )
     end.message, queue = FINISHED_LATE, context.properties[QUEUE_PROPERTY]
-
-    def remove_kept(client: Client) -> None:
-        for kept in kept_copies(client, context.id, message):
-            client.remove_messages(LOST_TASKS, [kept.id])
-
     with suppress(RaftMQError):
         with_broker(task.app, lambda client: client.tasks.record(queue, end, message=message))
-        with_broker(task.app, remove_kept)
-    _abort(task)
+        with_broker(task.app, partial(remove_kept, context.id, message))
+    _abort(task, kind=SucceededLate)
+
+
+def remove_kept(task_id: str, message_id: int, client: Client) -> None:
+    for kept in kept_copies(client, task_id, message_id):
+        client.remove_messages(LOST_TASKS, [kept.id])
 
 
 def claim_error(task: Any, error: Exception) -> None:
@@ -373,7 +377,7 @@ def claim_error(task: Any, error: Exception) -> None:
     setattr(context, _HAS_FAILED, True)
 
 
-def _abort(task: Any, reason: str = FINISHED_LATE) -> NoReturn:
+def _abort(task: Any, reason: str = FINISHED_LATE, kind: type[Ignore] = Ignore) -> NoReturn:
     logger.warning("Task %s[%s]: %s", task.name, task.request.id, reason)
     vars(task.request).pop(STORED_FAILURE, None)  # the other run records the outcome
-    raise Ignore(reason)
+    raise kind(reason)

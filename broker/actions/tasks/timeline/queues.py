@@ -177,11 +177,11 @@ class QueueReader:
                     partial.append(PartialScan(name, state, count, looked))
             unread += (each for each in partial if not rules_out(each))
         ends = self._limits.search_deadline()
-        for messages in lost_pages(self._client, queues.values(), preview):
-            yield from (each for each in messages if each.task_id)
-            if time.monotonic() >= ends:
+        for at, messages in enumerate(lost_pages(self._client, queues.values(), preview)):
+            if at and time.monotonic() >= ends:
                 self._limits.note_gap("The search for lost tasks that await a worker timed out.")
                 break
+            yield from (each for each in messages if each.task_id)
 
     def search_headers(
         self, scan: PartialScan, root_id: str, accepts: Callable[[LiveTask], bool]

@@ -222,8 +222,8 @@ def test_lost_task_is_kept_if_its_worker_dies_while_calling_errbacks(site):
 
 @pytest.mark.parametrize("has_ended", [True, False], ids=["ended", "running"])
 def test_cut_off_worker_completes_the_loss_that_a_dead_worker_has_claimed(site, has_ended):
-    first = site.task("end", "wait", "").on_error(site.task("deadly_errback"))
-    (first.on_error(site.task("part", "undo")) | site.task("part", "next")).delay()
+    task = site.task("end", "wait", "").on_error(site.task("deadly_errback"))
+    first = (task.on_error(site.task("part", "undo")) | site.task("part", "next")).delay().parent
     eventually(site.runs, 30, "the run")
     cut_off, gate = site.worker, Path(f"{site.path}.gate")
     cut_off.process.send_signal(signal.SIGSTOP)  # its pool process continues
@@ -232,9 +232,11 @@ def test_cut_off_worker_completes_the_loss_that_a_dead_worker_has_claimed(site, 
         gate.touch()
         eventually(lambda: FINISHED_LATE in cut_off.log(), 30, "the end of the run")
     cut_off.process.send_signal(signal.SIGCONT)
-    eventually(site.kept, 30, "the loss")
+    eventually(lambda: "lost" in site.states(first), 30, "the loss")
     gate.touch()
-    site.settle(lambda: "undo" in site.runs() and FINISHED_LATE in cut_off.log())
+    site.settle(lambda: "undo" in site.runs() and not site.kept())
+    assert sorted(site.states(first)) == ["lost", "success"]
+    assert run_again(site.client, TaskFilter(task="end"))["sent"] == 0
     assert site.runs() == ["run0", "undo"]
 
 
