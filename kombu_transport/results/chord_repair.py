@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import chain
+from itertools import chain, compress
 from typing import Any, Final
 
 from celery import states
@@ -87,7 +87,7 @@ class ChordRepair:
                 if position not in missing
             )
             gap_writes = (
-                results.put_nowait(f"{self.key}-gap-{id}", self._encoded(positions), ttl=ttl)
+                results.put_nowait(self._gap_key(id), self._encoded(positions), ttl=ttl)
                 for id, positions in gaps.items()
             )
             for writes in chunked(chain(part_writes, gap_writes), WRITES_PER_BATCH):
@@ -96,9 +96,15 @@ class ChordRepair:
 
         self._backend.ensured(store)
 
-    def cancel(self) -> None:
-        """Cancel the repair, because the chord is being sent again."""
+    def cancel(self, part_ids: list[str]) -> None:
+        """Cancel the repair and delete its offers and gaps, because the chord is sent again."""
         end_unless_claimed(self._backend, self.key)
+        keys = [*map(self._offer_key, part_ids), *map(self._gap_key, part_ids)]
+
+        def delete(results: Any) -> None:
+            results._delete_many(compress(keys, results.get_many(keys)))
+
+        self._backend.ensured(delete)
 
     def offer(self, part_id: str, result: object, ttl: float) -> None:
         """Store the serializable result of a successful retry."""
@@ -117,7 +123,7 @@ class ChordRepair:
 
     def gap_of(self, part_id: str) -> list[int]:
         """Return the positions in the chord header that are waiting for this part's result."""
-        return self._read(f"{self.key}-gap-{part_id}") or []
+        return self._read(self._gap_key(part_id)) or []
 
     def body(self) -> Any:
         """Return the signature of the chord body, or None if the chord cannot be repaired."""
@@ -128,6 +134,9 @@ class ChordRepair:
 
     def _offer_key(self, part_id: str) -> str:
         return f"{self.key}{OFFER}{part_id}"
+
+    def _gap_key(self, part_id: str) -> str:
+        return f"{self.key}-gap-{part_id}"
 
     def _read(self, key: str) -> Any:
         data = self._backend.ensured(lambda results: results.get(key))

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cached_property, partial
@@ -190,7 +190,7 @@ class ChordMixin:
         """Prepare the stored state of a chord before its header is sent."""
         group_id, parts = header_result_args
         CHORD_OPTIONS.set(getattr(body, "options", {}))
-        self._restart_if_ended(group_id)
+        self._restart_if_ended(group_id, parts)
         # Save a header that contains groups, because the body must receive nested lists. Skip
         # generator headers, because iterating over one would create all of its tasks now.
         header = None
@@ -204,7 +204,7 @@ class ChordMixin:
 
     _apply_chord_incr = apply_chord  # the name Celery calls if `implements_incr` is set
 
-    def _restart_if_ended(self, group_id: Any) -> None:
+    def _restart_if_ended(self, group_id: Any, parts: Iterable[Any]) -> None:
         """Reset a finished chord that is being sent again with the same id.
 
         Otherwise its parts would be ignored as duplicates. `set_chord_size` also resets the chord,
@@ -213,7 +213,8 @@ class ChordMixin:
         key = self.get_key_for_chord(group_id)
         progress = self._while_sending(key, lambda results: results.chord_progress(key))
         if progress is not None and (progress.ended or self._end_if_abandoned(key, progress)):
-            ChordRepair(self, group_id).cancel()
+            part_ids = [str(each.id) for part in parts for each in leaf_results(part)]
+            ChordRepair(self, group_id).cancel(part_ids)
             self._while_sending(key, lambda results: results.delete(key + _ABORTED))
             self._while_sending(
                 key, lambda results: results.chord_start(key, None, self._open_ttl())

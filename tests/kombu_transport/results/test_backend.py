@@ -20,6 +20,7 @@ from celery.result import AsyncResult, GroupResult
 
 from broker.errors import ConfigError, InvalidArgument
 from kombu_transport.results.backend import RaftMQBackend
+from kombu_transport.results.chord_repair import ChordRepair
 from kombu_transport.results.member_states import MemberStates
 from tests.kombu_transport.results.support import Request, app_on_cluster, worker_of
 from tests.support import results_app as tasks
@@ -399,6 +400,34 @@ def test_resent_chord_runs_body_again_if_part_finishes_before_size_is_set(
         again.apply_async()
         eventually(lambda times=times: len(lines_of(path)) == times, SOON_S, "the body to run")  # type: ignore[misc]
         eventually(lambda: progress().ended, SOON_S, "the chord to end")
+
+
+def test_resent_chord_does_not_use_the_repairs_of_its_earlier_call(app, worker, tmp_path):
+    path = tmp_path / "lines"
+    again = chord([tasks.add.s(1, 1), tasks.add.s(1, "a")], tasks.note.si(str(path), "body"))
+    header = again.freeze().parent
+    key, failing = app.backend.get_key_for_chord(header.id), header.results[1].id
+    repair = ChordRepair(app.backend, header.id)
+
+    def send_and_wait():
+        again.apply_async()
+        eventually(lambda: app.backend.client.results.chord_progress(key).ended, SOON_S, "its end")
+
+    send_and_wait()
+    repair.offer(failing, 2, 60.0)
+    send_and_wait()
+    assert (repair.gap_of(failing), lines_of(path)) == ([1], [])
+    app.backend.apply_chord((header.id, header.results), again.body)
+    assert repair.gap_of(failing) == []  # a retry would fill it, and be missing from the new call
+
+
+def test_chord_with_a_generated_header_can_reuse_its_group_id(app, worker):
+    key = app.backend.get_key_for_chord(group_id := uuid.uuid4().hex)
+    for size in (5, 7):
+        header = group((tasks.add.s(n, 0) for n in range(size)), task_id=group_id)
+        body = tasks.total.s()
+        assert chord(header, body).run(header, body, ()).get(timeout=SOON_S) == sum(range(size))
+        eventually(lambda: app.backend.client.results.chord_progress(key).ended, SOON_S, "its end")
 
 
 def test_chord_parts_run_while_header_is_still_generated(
