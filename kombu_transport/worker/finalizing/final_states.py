@@ -22,6 +22,7 @@ from kombu_transport.worker.failures.dead_letters import requeues_on_timeout
 from kombu_transport.worker.finalizing.original_results import store_for_original
 from kombu_transport.worker.outcome.unsent_steps import abilities_of
 from kombu_transport.worker.recording.extended_results import omitting_unserializable_arguments
+from kombu_transport.worker.recording.retry_state import REPEATS_RETRY_STATE
 from kombu_transport.worker.recording.stored_failures import note_stored_state
 from kombu_transport.worker.step_keys import BEGAN, HAS_FAILED, REDRIVEN_PROPERTY, has_message
 
@@ -56,7 +57,8 @@ def keeping_later_outcome(store_result: Callable[..., Any], root: object) -> Cal
 def _is_outdated(backend: Any, context: Any, state: str) -> bool:
     abilities, (sent_ms, message) = abilities_of(backend), context.properties[RUN_PROPERTY]
     is_redelivered = (context.delivery_info or {}).get("redelivered")
-    if is_redelivered or state == states.FAILURE:
+    is_repeated = is_redelivered or hasattr(context, REPEATS_RETRY_STATE)
+    if is_repeated or state == states.FAILURE:
         since_ms = context.properties.get(REDRIVEN_PROPERTY, sent_ms - SLACK_MS)
     elif hasattr(context, BEGAN) and not abilities.names_runs:  # or a redelivery has fenced it
         since_ms = getattr(context, BEGAN) * 1000
@@ -70,7 +72,7 @@ def _is_outdated(backend: Any, context: Any, state: str) -> bool:
         return False
     stored, (_, writer, retries) = meta.get("status"), meta.get(RUN_FIELD) or (0, None, None)
     if stored == state == states.RETRY:  # the retry may end between this read and a write
-        return bool(is_redelivered) and (retries is None or retries >= context.retries)
+        return bool(is_repeated) and (retries is None or retries >= context.retries)
     if stored not in states.READY_STATES or (writer, retries) == (message, context.retries):
         return False
     is_later = (result_time_ms(meta, time.time()) or 0) > since_ms

@@ -24,6 +24,9 @@ from kombu_transport.worker.recording.ignored_results import is_result_ignored
 
 logger = logging.getLogger("kombu_transport.worker.retry_state")  # its released name
 
+REPEATS_RETRY_STATE: Final = "raftmq_repeats_retry_state"
+"""Marks a request whose `RETRY` is written again when its retry may already have ended."""
+
 _BACKEND_PACKAGES: Final = ("celery.backends.", "django_celery_results.")
 _ABSTRACT_BACKENDS: Final = ("celery.backends.base", "celery.backends.asynchronous")
 
@@ -54,6 +57,7 @@ def store_retry(task: Any, request: Any, error: Any, error_traceback: str) -> No
             backend.mark_as_retry(request.id, error, error_traceback, request=request)
     except Exception:  # the retry must still be sent, and Celery then repeats the write
         logger.exception("cannot store the RETRY state of task %s", request.id)
+        setattr(request, REPEATS_RETRY_STATE, True)
     else:
         request.is_retry_stored = True
 

@@ -242,6 +242,11 @@ def test_retry_is_sent_if_state_cannot_be_stored(run):
     assert "cannot store the RETRY state" in done.stderr
 
 
+def test_outcome_of_retry_survives_if_first_write_fails(run):
+    done = run("raftmq", "overtaken", "FailingOnce")
+    assert done.stdout == "FAILURE KeyError('last')\n", done.stderr
+
+
 def test_state_is_stored_afterward_if_first_write_fails(run):
     done = run("redis", "with_new_error", "FailingOnce")
     assert done.stdout == "RETRY KeyError('first')\n", done.stderr
