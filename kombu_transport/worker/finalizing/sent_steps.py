@@ -46,7 +46,7 @@ def outcome_from_next_step(request: Any) -> TaskOutcome | None:
             return None
     except Refused:  # the worker's role may not allow these reads
         return None
-    values = (None,) if request.ignore_result else _added_arguments(queued, steps[0])
+    values = _known_value(request) or _added_arguments(queued, steps[0])
     if len(values) == 1:
         return TaskOutcome(states.SUCCESS, values[0], EndState.SUCCESS, RETURNED, Signal.SUCCESS)
     error = WorkerLostError(VALUE_LOST)
@@ -79,6 +79,15 @@ def _may_be_reused(client: Client, request: Any) -> bool:
         return True
     page = client.tasks.history(TaskFilter(task_id=request.id), limit=1000, check_gap=False)
     return page.next is not None or any(each.state not in _CONTINUING for each in page.runs)
+
+
+def _known_value(request: Any) -> tuple[Any, ...]:
+    """Return the value to store, as one item, if the task's own message determines it."""
+    if request.ignore_result:
+        return (None,)
+    if request.name == "celery.accumulate":  # it returns a replacing group's results
+        return (request.task.run(*request.args, **request.kwargs),)
+    return ()
 
 
 def _added_arguments(view: MessageView | None, signature: Any) -> tuple[Any, ...]:

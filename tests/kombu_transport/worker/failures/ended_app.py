@@ -35,6 +35,12 @@ def die_after_success(sender, **_):
         die(victim)
 
 
+@signals.task_prerun.connect
+def doom_collector_of_marked_group(task, args, **_):
+    if task.name == "celery.accumulate" and args[0] == ["doomed", "b"]:
+        task.request.victim = "process"
+
+
 @signals.worker_ready.connect
 def check_pool_often(sender, **_):
     sender.hub.call_repeatedly(0.1, sender.pool.maintain_pool)
@@ -83,6 +89,8 @@ def end(self, path, how, victim):
         while not Path(f"{path}.gate").exists():
             time.sleep(0.05)
         die(victim)
+    if how == "replace with doomed group":
+        return self.replace(group(part.s(path, "doomed"), part.s(path, "b")))
     if how.endswith("replace"):
         return self.replace(group(part.s(path, "a"), part.s(path, "b")))
     if how == "retry and chain" and self.request.retries:

@@ -193,6 +193,14 @@ def test_task_whose_retry_has_replaced_itself_is_not_lost(site):
     assert (result.result, site.kept()) == (["a", "b"], [])
 
 
+def test_replacing_group_keeps_its_values_if_celery_dies_while_passing_them_on(site):
+    steps = site.task("end", "replace with doomed group", "") | site.task("part", "z")
+    first = steps.delay().parent
+    site.settle(lambda: first.ready() and "z" in site.runs())
+    assert (first.result, site.kept()) == (["doomed", "b"], [])
+    assert "its process was lost after the task had returned" in site.worker.log()
+
+
 def test_late_acknowledged_task_that_has_replaced_itself_is_not_lost_by_its_last_crash(site):
     result = site.task("late_end").delay()
     site.settle(result.ready)
