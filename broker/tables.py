@@ -10,8 +10,6 @@ steps until it fits:
 4. If the columns that must be kept are still too wide, each row continues on an indented line.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

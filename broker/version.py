@@ -5,8 +5,6 @@
 0.2.0.dev0+gfee275f9           the same commit, run from a checkout or built without Git history
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 NUMBER = "0.6.0.dev"

@@ -8,8 +8,6 @@ by running the demo. A `.dev` version is built and tested in the same way, but o
 See docs/internals/releasing.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import os

@@ -8,8 +8,6 @@ RAFTMQ_URL sets the broker URL, and TALLY_FILE the file to which each run append
 processes and the `count` command must use the same file.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

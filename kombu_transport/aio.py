@@ -7,8 +7,6 @@ Importing this module makes Celery's result objects awaitable. That is not done 
 application, because some frameworks await any awaitable that a function returns.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Generator
 from contextlib import suppress

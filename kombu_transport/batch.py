@@ -4,8 +4,6 @@ A batch buffers encoded messages until it has `max_size` of them or `flush` is c
 them all before waiting for any confirm, so that the cluster can commit them together.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any, Protocol
 

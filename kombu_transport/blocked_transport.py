@@ -1,7 +1,5 @@
 """A stub transport for `raftmq://`, used when an application module shadows `broker`."""
 
-from __future__ import annotations
-
 from typing import Any, NoReturn
 
 from kombu.transport import base

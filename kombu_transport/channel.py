@@ -9,8 +9,6 @@ session closes the channel, so a late ack cannot settle a message that has since
 another consumer. A rejected operation (an AMQP channel error) leaves the channel open.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

@@ -12,8 +12,6 @@ The client receives events in the background, and its `fileno()` is readable whi
 `drain_events` dispatches exactly one event in the calling thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

@@ -4,8 +4,6 @@ Kombu declares queues sequentially, with three round trips each. On a busy clust
 several hundred queues would take a minute to start.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor

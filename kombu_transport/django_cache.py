@@ -11,8 +11,6 @@ Django creates one backend instance per thread. All instances in a process share
 copies.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import timedelta

@@ -7,8 +7,6 @@
 A region holds a cluster lock while it computes a value, so only one process does the work.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import time

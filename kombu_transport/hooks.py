@@ -4,8 +4,6 @@ Applications on other brokers load this module, so it must not import `broker`. 
 are imported only when a worker starts.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

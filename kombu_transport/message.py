@@ -7,8 +7,6 @@ A text body is encoded with its `content_encoding` and delivered as `str`, as Ko
 serializers expect. Compressed and binary bodies remain bytes. Base64 is never used.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -6,8 +6,6 @@ This shares no code with `broker.old_paths`, because Kombu also loads it in appl
 their own `broker` module.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from importlib.abc import Loader

@@ -5,8 +5,6 @@ of the call. Once one call has timed out, similar calls thus fail immediately, w
 longer deadline still waits. One background thread per outage detects its end.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from dataclasses import dataclass

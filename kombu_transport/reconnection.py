@@ -5,8 +5,6 @@ therefore never gives up by itself, and its requests wait instead of timing out,
 Kombu abandon a connection after any error.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import time

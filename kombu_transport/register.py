@@ -11,8 +11,6 @@ imports the rest of the package as late as possible. It must not import `broker`
 `name_collision`).
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import sys

@@ -12,8 +12,6 @@ To batch the publishes of each web request, add the middleware for your framewor
     FastAPI     app.add_middleware(TogetherMiddleware)
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator

@@ -5,8 +5,6 @@ prefetch and redelivery. `driver_type` is "amqp" because Celery enables gossip a
 that value.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import time

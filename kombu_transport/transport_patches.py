@@ -1,7 +1,5 @@
 """The patches that every process with a RaftMQ connection gets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import Any, Final

@@ -4,8 +4,6 @@ An application that runs on Redis must run here, so an addition that fails does 
 instead of raising into the application. A worker reports these features as a health warning.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Configuration of a Raft node: timeouts, election options and flow control limits."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftlog.errors import ConfigError

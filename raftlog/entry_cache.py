@@ -1,7 +1,5 @@
 """A size-limited cache of recently written or read log entries, shared by all groups."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from raftlog.messages import Entry

@@ -1,7 +1,5 @@
 """The store's metadata records: the state of each group and the identity of the node."""
 
-from __future__ import annotations
-
 import msgspec
 
 from raftlog.messages import HardState, Membership

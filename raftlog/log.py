@@ -13,8 +13,6 @@ entries to be sent or applied are nearly always recent, so the tail avoids readi
 again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

@@ -9,8 +9,6 @@ follower does not delay commits.
 becomes unreachable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 

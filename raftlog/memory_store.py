@@ -5,8 +5,6 @@ writes. `tests/raftlog/store/test_model.py` runs both stores side by side and co
 results.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
 

@@ -23,8 +23,6 @@ Structs are encoded as msgpack arrays, both on the wire and in the log. Tags are
 and must never be reused. New fields must go at the end and have a default.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import TypeAlias
 

@@ -9,8 +9,6 @@ while node.has_ready():
 See `ready.Ready` for the steps that the driver must perform.
 """
 
-from __future__ import annotations
-
 from itertools import takewhile
 from typing import Final
 

@@ -13,8 +13,6 @@ In PROBE, the leader sends one append per heartbeat to find where the logs match
 optimistically pipelines appends up to the in-flight window. In SNAPSHOT, it sends only heartbeats.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from enum import Enum

@@ -4,8 +4,6 @@ An empty voter set accepts everything, so a joint configuration with no outgoing
 a simple majority.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from enum import Enum
 

@@ -1,7 +1,5 @@
 """The randomness interface of the Raft core, and a small seeded implementation."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 _MASK = (1 << 64) - 1

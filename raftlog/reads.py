@@ -7,8 +7,6 @@ Heartbeat rounds are numbered from 1 in each term. All reads in one loop iterati
 and a reply to a round also confirms all earlier rounds.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The values that a Raft node returns to the application that drives it: `Ready` and `Status`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 

@@ -16,8 +16,6 @@ neighbors verify that no entry is missing or comes from a divergent log. docs/in
 describes when each check runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from struct import Struct
 from typing import NamedTuple

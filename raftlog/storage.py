@@ -13,8 +13,6 @@ The core only reads; the driver writes the contents of each Ready in one transac
 `MemoryStorage` is sufficient for running the core on its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
 

@@ -14,8 +14,6 @@
 Except for `StoreFailed` and the two corruption errors, all are raised before anything is changed.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raftlog.errors import RaftError

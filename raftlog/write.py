@@ -13,8 +13,6 @@ A batch is atomic across all of its groups. Within a group, the fields are appli
 install, entries, mark, compact_to, then the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The entry point of the `raftmq` command."""
 
-from __future__ import annotations
-
 import sys
 
 

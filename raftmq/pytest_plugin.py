@@ -7,8 +7,6 @@ The node starts with the first test that needs it and stops at the end of the te
 loads this module in every project that has RaftMQ installed, so all other imports are deferred.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from itertools import count

@@ -1,7 +1,5 @@
 """Shared test configuration: Hypothesis profiles, warm process starts and test ordering."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

@@ -17,8 +17,6 @@ A `ReadAction` has no side effects: it is a GET endpoint, and its command suppor
 Operations that a node performs without a client session are `NodeAction`s (see `nodes.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from inspect import getdoc
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, NamedTuple

@@ -1,7 +1,5 @@
 """Actions that change the cluster's record of backups."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Actions that create and remove bindings."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, ClassVar, Final
 
 import msgspec

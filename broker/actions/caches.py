@@ -1,7 +1,5 @@
 """Actions that inspect caches, delete keys and flush caches."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec

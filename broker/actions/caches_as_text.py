@@ -1,7 +1,5 @@
 """Terminal output for cache keys and cache statistics."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker.services.cache.totals import CacheTotals

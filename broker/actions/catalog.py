@@ -1,7 +1,5 @@
 """The registry of all actions, from which the CLI and the HTTP API are generated."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker.actions import (

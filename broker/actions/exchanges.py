@@ -1,7 +1,5 @@
 """Actions that list, create and delete exchanges."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import msgspec

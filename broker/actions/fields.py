@@ -4,8 +4,6 @@ For example, `Annotated[str, InCommand(name="queue")]` makes a field appear as t
 and `Annotated[bool, ONLY_HTTP]` leaves a field out of the command.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any, Final, NamedTuple, get_args
 

@@ -1,7 +1,5 @@
 """The action that purges the waiting messages of one fairness key."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Annotated, Final
 

@@ -1,7 +1,5 @@
 """The action that shows each fairness key's backlog next to its runs in the task history."""
 
-from __future__ import annotations
-
 import heapq
 import time
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Actions that list a queue's fairness keys and set their weights, limits and holds."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta

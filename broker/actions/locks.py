@@ -1,7 +1,5 @@
 """Finds and shows locks without revealing secret names."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Final
 

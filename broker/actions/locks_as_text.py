@@ -1,7 +1,5 @@
 """Terminal output for locks."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker.services.locks.graph import party_text

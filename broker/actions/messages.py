@@ -1,7 +1,5 @@
 """The action that shows a single message."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta

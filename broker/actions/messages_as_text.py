@@ -1,7 +1,5 @@
 """Terminal output for messages."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

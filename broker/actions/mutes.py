@@ -1,7 +1,5 @@
 """Actions that mute and unmute health warnings, and list the mutes."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec

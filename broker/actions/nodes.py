@@ -5,8 +5,6 @@ to any node. That node passes the request to the leader of the metadata shard, a
 change has taken effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Final, NamedTuple, TypeAlias
 

@@ -1,7 +1,5 @@
 """Terminal output for cluster members and for previews of membership changes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Actions that list, set and delete policies."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 from msgspec import Meta

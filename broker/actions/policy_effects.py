@@ -1,7 +1,5 @@
 """Predicts how a policy change would affect a cluster's queues and exchanges."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Progress reporting for actions. The CLI displays it, and the HTTP API ignores it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

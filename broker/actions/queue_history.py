@@ -1,7 +1,5 @@
 """Actions that show the depth, age and rates of a queue, or of all queues, over time."""
 
-from __future__ import annotations
-
 from itertools import dropwhile
 from typing import TYPE_CHECKING, Annotated, Final
 

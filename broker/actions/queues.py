@@ -1,7 +1,5 @@
 """Actions that show, create, delete, pause and resume queues."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, ClassVar, Final
 
 import msgspec

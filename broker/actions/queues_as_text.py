@@ -1,7 +1,5 @@
 """Terminal output for a queue: its statistics, and hints about undelivered messages."""
 
-from __future__ import annotations
-
 import msgspec
 
 from broker.actions.shell_words import command_line

@@ -1,7 +1,5 @@
 """The action that ends the pause after a restore."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 import msgspec

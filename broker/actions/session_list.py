@@ -1,7 +1,5 @@
 """Lists sessions, with the number of messages and locks that each one holds."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final

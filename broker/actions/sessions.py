@@ -1,7 +1,5 @@
 """The action that ends a client's session."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from broker.actions.action import Action, DoneView, Plan, Report

@@ -1,7 +1,5 @@
 """Shares the result of a slow search among the requests that poll for it."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Hashable

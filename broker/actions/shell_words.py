@@ -1,7 +1,5 @@
 """Shell quoting for the commands that hints suggest, so that they can be pasted safely."""
 
-from __future__ import annotations
-
 import shlex
 import unicodedata
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Actions that list, show and delete users."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from broker.actions.action import Action, DoneView, Plan, ReadAction, Report

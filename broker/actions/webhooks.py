@@ -1,7 +1,5 @@
 """Actions that set, show, test and remove the webhook and the heartbeat URL."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Annotated, Final
 

@@ -1,7 +1,5 @@
 """Describes the work that a restored cluster will deliver, which may already have been done."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -10,8 +10,6 @@ The data comes either from a running cluster (`broker/cli/commands/backup_source
 surviving disks of a failed cluster (`surviving_disks.py`).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path

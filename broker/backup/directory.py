@@ -1,7 +1,5 @@
 """A directory of dated backups: their names, their retention, and the space that they may use."""
 
-from __future__ import annotations
-
 import errno
 import re
 import shutil

@@ -10,8 +10,6 @@ Integers are little-endian. A backup is written under a temporary name and renam
 been fsynced and verified, so a file with the final name is always complete.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The node takes no step by itself, so an interrupted recovery waits for the command to run again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import logging

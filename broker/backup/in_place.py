@@ -10,8 +10,6 @@ A failure before step 5 releases the nodes. The command stores no decision: if o
 data that others have only prepared, the next run finishes step 5, and otherwise it starts over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path

@@ -6,8 +6,6 @@ file, and the backup gets a later checkpoint and only those bodies that are stil
 archived results go there too, because only that state shows which of their results are deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import IO, Final

@@ -4,8 +4,6 @@
 because each read scans a shard's part of the backup.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

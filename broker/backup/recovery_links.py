@@ -1,7 +1,5 @@
 """The connections from `raftmq node recover --in-place` to the peer port of every node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

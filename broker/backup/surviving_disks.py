@@ -4,8 +4,6 @@ The best replica is the one that would win a Raft election. Its entire log is us
 entry not marked as committed may have been confirmed to a client.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple

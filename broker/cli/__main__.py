@@ -1,7 +1,5 @@
 """Entry point for `python -m broker.cli`, which is equivalent to `raftmq`."""
 
-from __future__ import annotations
-
 from broker.cli import main
 
 if __name__ == "__main__":

@@ -5,8 +5,6 @@ the action and prints the report as text or JSON. With --dry-run, it only prints
 Read-only actions never prompt, and support --watch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import UnionType

@@ -6,8 +6,6 @@ with a terminal     prompt; any answer but yes changes nothing and exits with 1
 without a terminal  exit with 2, except for a few commands that proceed without a prompt
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Opens client sessions for commands, and turns errors into one-line messages with advice."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

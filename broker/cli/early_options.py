@@ -5,8 +5,6 @@ prod celery`. The command itself then parses the options, and reports the usual 
 that it does not support.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

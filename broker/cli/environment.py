@@ -4,8 +4,6 @@
 others. This happens only for commands that read settings, so `--help` and `--version` always work.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Decodes JSON values given on the command line."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

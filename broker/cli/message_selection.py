@@ -1,7 +1,5 @@
 """Options for selecting messages, and logic shared by the commands that change messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 

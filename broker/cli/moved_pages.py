@@ -4,8 +4,6 @@ Older nodes and deployed alerting rules still print these names, so `raftmq manu
 The documentation site builds its redirects from the same table.
 """
 
-from __future__ import annotations
-
 import posixpath
 from typing import Final
 

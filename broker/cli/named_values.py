@@ -1,7 +1,5 @@
 """Parses `name=value` pairs for policy settings and for queue and exchange arguments."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

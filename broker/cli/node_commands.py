@@ -4,8 +4,6 @@ A command asks for confirmation if its action requires it and --yes was not give
 request and prints the node's response. With --dry-run, it only prints the action's plan.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

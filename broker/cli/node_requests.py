@@ -1,7 +1,5 @@
 """HTTP requests that any node of a cluster can answer."""
 
-from __future__ import annotations
-
 import click
 
 from broker.cli.addresses import NodeSearch

@@ -9,8 +9,6 @@ The line includes the elapsed time, so it keeps changing even during a slow step
 before the command prints its result or a prompt, and is not shown without a terminal.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -1,7 +1,5 @@
 """Gathers the warnings about schedules for `raftmq doctor`."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 from urllib.parse import urlencode

@@ -1,7 +1,5 @@
 """Safely prints text that may contain untrusted input, such as queue and task names."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -6,8 +6,6 @@
 New passwords are hashed in the client, so these calls never send them in plaintext.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -9,8 +9,6 @@ end up holding the lock. Locks belong to the session of the `Client`, which thre
 concurrently. Each asyncio task is a separate lock owner unless `owner` is set.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial

@@ -7,8 +7,6 @@ A read that hits a valid local copy returns without suspending. Cached copies be
 of the `Client`, which threads may use concurrently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from copy import copy
 from typing import Any, ParamSpec, TypeVar

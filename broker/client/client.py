@@ -3,8 +3,6 @@
 User management is inherited from `AccessCalls`. `ClientCore` holds the per-service session state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

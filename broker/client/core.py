@@ -1,7 +1,5 @@
 """Assembles a `SessionCore` with the state of every service that the client offers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from broker.client.cache.coherence import CacheCoherence, CacheStatsReporter

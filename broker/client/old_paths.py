@@ -4,8 +4,6 @@ Editors auto-import a class from its defining module, and pickles refer to that 
 applications depend on these paths even though they are undocumented.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from types import ModuleType

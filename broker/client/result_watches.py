@@ -12,8 +12,6 @@ response, a counter carries the current id rather than that of its last update, 
 may be reported twice.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress

@@ -14,8 +14,6 @@ Keys are scoped to the client's virtual host. A time to live (`ttl`) is in secon
 expiry. Removal of an expired value may lag by up to 1/64 of its time to live, but at most 66 s.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -10,8 +10,6 @@ changed without a network call. Entries are hashed into `BUCKETS` values because
 list its keys. Buckets are changed by compare-and-set, so concurrent edits are never lost.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

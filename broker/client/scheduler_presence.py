@@ -8,8 +8,6 @@ The cluster expires the second key, so a wrong clock on a scheduler's machine ca
 names have their own registry, because commands take those in `schedules.py` to have entries.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -3,8 +3,6 @@
 Django is never imported for an application that has not loaded django-tenants' database backend.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from concurrent.futures import Future

@@ -6,8 +6,6 @@ a readable form in "arguments" and the exact form, as base64-encoded MessagePack
 "packed_arguments".
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, TypeAlias

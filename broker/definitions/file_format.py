@@ -4,8 +4,6 @@ Both formats use the same top-level lists. Entries that RaftMQ does not support 
 `FileContents.left_out`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from base64 import b64decode

@@ -7,8 +7,6 @@ r"""Translates RabbitMQ policy patterns to RaftMQ's pattern syntax.
 RaftMQ does not support lookaround, because it can make matching very slow.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -5,8 +5,6 @@ If they match only some names or topics, any role would grant more access than t
 import then grants none and reports the command that an operator can run to grant a role.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from shlex import quote
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Converts between stored schedule entries and the `schedules` section of a definitions file."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING, Any, Final
 

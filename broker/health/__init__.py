@@ -11,8 +11,6 @@ health check sees only the current state. Only Prometheus can detect that no nod
 Do not change alert names or expressions, because users' configurations depend on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final
 

@@ -4,8 +4,6 @@ Time is counted in runs of the health checks, so a node that was suspended draws
 the gap. The durations in the comments apply to the default interval.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Health checks for nodes that are unreachable or cannot serve clients."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker.health.rules import CRITICAL, WARNING, CheckInput, CheckResults, Scope, rule

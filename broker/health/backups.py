@@ -1,7 +1,5 @@
 """The health check for regular backups."""
 
-from __future__ import annotations
-
 from broker.health.rules import WARNING, CheckInput, CheckResults, rule
 from broker.wire.backups import NO_COPY, BackupStatus
 from broker.wire.status import duration_text, timestamp_text

@@ -1,7 +1,5 @@
 """The health check for chords whose body has not been sent although all parts have finished."""
 
-from __future__ import annotations
-
 from urllib.parse import quote, urlencode
 
 from broker.health.rules import WARNING, CheckInput, CheckResults, rule

@@ -1,7 +1,5 @@
 """Health checks that compare nodes with each other. Most run only in `raftmq doctor`."""
 
-from __future__ import annotations
-
 from broker.config import FILES_CLIENTS_MIN, FILES_SPARE
 from broker.health.rules import (
     CLOCK_SKEW_MS,

@@ -1,7 +1,5 @@
 """The health check for hung tasks, which workers detect and list in their reports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 from urllib.parse import quote, urlencode

@@ -4,8 +4,6 @@ Each such limit has a row here, and is measured in `broker.services.queues.limit
 `broker.server.limit_usage` or through `NodeLimits`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple

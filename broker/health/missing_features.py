@@ -1,7 +1,5 @@
 """The health check for features that workers lack with their version of Celery or their tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import islice

@@ -4,8 +4,6 @@ A mute narrows the input of a check instead of filtering its warnings, because o
 several queues, and a check reports only its first few tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from difflib import get_close_matches
 from itertools import islice

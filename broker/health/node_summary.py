@@ -3,8 +3,6 @@
 A summary has none of the original text, which can contain addresses, paths and other users' queues.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Health checks for leaders, replicas, disks, CPU, memory and file descriptors."""
 
-from __future__ import annotations
-
 from broker.health.rules import (
     COMMIT_MS,
     CRITICAL,

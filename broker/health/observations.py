@@ -1,7 +1,5 @@
 """Runs the health checks for the webhook, which needs a stable identity for each warning."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple

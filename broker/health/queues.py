@@ -1,7 +1,5 @@
 """Health checks for queue backlogs and dead letters."""
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 from broker.health.rules import (

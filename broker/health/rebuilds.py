@@ -1,7 +1,5 @@
 """Health checks for rebuilds, forks and hidden data directories."""
 
-from __future__ import annotations
-
 from broker.health.rules import CRITICAL, WARNING, CheckInput, CheckResults, Scope, rule
 from broker.wire.status import all_rebuilds, count_text
 

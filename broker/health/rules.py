@@ -1,7 +1,5 @@
 """Shared types and thresholds for health checks, and the decorator that registers them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The health checks for periodic tasks. A client gathers their input for each virtual host."""
 
-from __future__ import annotations
-
 from typing import Final
 from urllib.parse import quote, urlencode
 

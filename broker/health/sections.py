@@ -4,8 +4,6 @@ The cause is recognized by a phrase, because the text is all that a stored webho
 of an earlier version provides. The incident tests fail if one of these phrases is reworded.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker.health.rules import AlertRule

@@ -1,7 +1,5 @@
 """Health checks for tasks that queues have set aside, and their summary by task name."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import Final

@@ -3,8 +3,6 @@
 The health checks in `tasks.py` and the metrics behind their alerts both use these functions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Formats names and links for health check messages."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """Formats webhook messages as JSON that Slack, Mattermost and programs can all read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

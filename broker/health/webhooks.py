@@ -1,7 +1,5 @@
 """The health check for the webhook and the heartbeat URL."""
 
-from __future__ import annotations
-
 from broker.health.rules import WARNING, CheckInput, CheckResults, rule
 from broker.wire.webhooks import webhook_name
 

@@ -13,8 +13,6 @@ only as long as the password that was used to log in, and until the user logs ou
 metadata shard records. It contains no role, so a role change applies to the next request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -3,8 +3,6 @@
 Each field of an action becomes a path parameter, a query parameter or a field of the request body.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import NoneType
 from typing import Any, Final, Literal, get_args, get_origin, get_type_hints

@@ -4,8 +4,6 @@ A plain installation accepts these versions to avoid conflicts with an applicati
 since workers never import aiohttp. The `server` extra requires a fixed version.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

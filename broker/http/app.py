@@ -13,8 +13,6 @@ Errors are JSON: {"error": "..."}. A node that is waiting for a quorum reports h
 ready, because restarting it would not help.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

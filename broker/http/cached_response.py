@@ -3,8 +3,6 @@
 Only one response is computed at a time, and all waiting requests share it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """HTTP handlers that read, write, count and delete cached values."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

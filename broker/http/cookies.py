@@ -9,8 +9,6 @@ status without a user account. Scripts that stop a node therefore need no passwo
 unaffected by password changes.
 """
 
-from __future__ import annotations
-
 import hmac
 import time
 from base64 import urlsafe_b64decode, urlsafe_b64encode

@@ -1,7 +1,5 @@
 """Serves the dashboard's static files and sets browser security headers."""
 
-from __future__ import annotations
-
 import gzip
 import re
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ request, which would then reach a different route. A literal `=..` is written `%
 encoders do anyway.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from aiohttp import web

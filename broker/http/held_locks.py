@@ -1,7 +1,5 @@
 """HTTP handlers that acquire, renew and release locks, identified by fencing token."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

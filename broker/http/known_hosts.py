@@ -4,8 +4,6 @@ Without this check, another website could reach a node by pointing its own domai
 address.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping
 from ipaddress import ip_address

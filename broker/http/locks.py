@@ -1,7 +1,5 @@
 """HTTP handlers that list locks, show waiters and deadlocks, and break locks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Logs malformed HTTP requests as single lines without tracebacks, at most once a second."""
 
-from __future__ import annotations
-
 import logging
 import time
 

@@ -1,7 +1,5 @@
 """HTTP handlers for grouped message counts, dead letter counts and scheduled messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final

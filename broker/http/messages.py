@@ -1,7 +1,5 @@
 """HTTP handlers that list, delete, move and requeue the messages in a queue."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any, Final
 

@@ -15,8 +15,6 @@ them to the metric families below.
     raftmq_sessions, raftmq_peer_connected, raftmq_ready, raftmq_build_info
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import deepcopy

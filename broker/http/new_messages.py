@@ -1,7 +1,5 @@
 """Request types and helpers for publishing messages over HTTP."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections.abc import Callable
 from time import time

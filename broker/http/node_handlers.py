@@ -1,7 +1,5 @@
 """HTTP handlers for node status, metrics, log level, membership, limits and backups."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -5,8 +5,6 @@ a subset of JSON Schema, so the schemas are then simplified: every integer decla
 every array its item type. Every operation also has an ID.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, get_type_hints

@@ -7,8 +7,6 @@ The cost of a snapshot grows with the number of queues in it. While snapshots ar
 request gets a fresh one. Expensive snapshots are cached for up to one second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -4,8 +4,6 @@ The listener closes connections that stall in the middle of a request. It does n
 must be notified when a request is complete and while the response is being prepared.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Protocol, runtime_checkable
 

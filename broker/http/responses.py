@@ -1,7 +1,5 @@
 """Converts return values and exceptions to HTTP responses."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec

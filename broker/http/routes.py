@@ -4,8 +4,6 @@ The aiohttp application, the route reference in the manual, the listing at `/` a
 /openapi.json` are all generated from it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Shares an expensive response among identical requests made within a short time."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Hashable

@@ -3,8 +3,6 @@
 Each fetched message comes with a receipt, which the client sends back to acknowledge or return it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from base64 import b64encode

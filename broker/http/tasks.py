@@ -4,8 +4,6 @@
 the task history and, if the Celery app uses the raftmq:// result backend, its result.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Admin-only HTTP handlers for users and security. Responses never contain passwords."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """Writes files so that an interruption leaves the old or the new one, and no readable secret."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

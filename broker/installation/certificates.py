@@ -1,7 +1,5 @@
 """Creates a cluster's CA and issues the certificates of its nodes."""
 
-from __future__ import annotations
-
 import secrets
 from base64 import urlsafe_b64encode
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ local edit. New hashes are recorded before the files are written, so that an int
 installation recognizes both the old and the new contents as its own.
 """
 
-from __future__ import annotations
-
 import io
 import stat
 from collections.abc import Mapping

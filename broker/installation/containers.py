@@ -4,8 +4,6 @@ Both also run with secrets that have no `app.password`, so they cannot set `APP_
 It is stored with the secrets instead, where they read it if it exists.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """Validates the hosts that an operator types, and finds out which of them is this machine."""
 
-from __future__ import annotations
-
 import re
 import socket
 from contextlib import suppress

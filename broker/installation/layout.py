@@ -1,7 +1,5 @@
 """The settings and files of an installed node, by their paths below the root directory."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

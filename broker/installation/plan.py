@@ -1,7 +1,5 @@
 """Decides what `raftmq install` writes, from the cluster file and what the machine already has."""
 
-from __future__ import annotations
-
 import socket
 import stat
 from collections.abc import Mapping

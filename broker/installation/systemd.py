@@ -1,7 +1,5 @@
 """Checks that this machine can run the service, and controls its units."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -7,8 +7,6 @@
 OpenSSL itself accepts only ASCII PEM, with the leaf certificate first.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

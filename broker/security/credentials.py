@@ -13,8 +13,6 @@ disk. Each hash records its scrypt parameters; with `PASSWORD_COST`, a check tak
 Errors and log messages never include a password, a secret or the contents of these files.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

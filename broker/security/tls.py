@@ -8,8 +8,6 @@ A failed handshake raises `TlsFault`. Clients and nodes each have their own mess
 `Fault`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import ssl

@@ -5,8 +5,6 @@ threshold to the size of that block, so the next such block stays in the heap pe
 thread. Setting the threshold explicitly disables this adjustment.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 

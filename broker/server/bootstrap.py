@@ -4,8 +4,6 @@ Each founder contacts the others before it stores anything. `FounderAgreement` u
 to decide whether to create the cluster, join an existing one or wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Builds the engine's client authentication settings: passwords, origins and the audit log."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Examines what a node's data path leads to, which a mount can change at any time."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

@@ -9,8 +9,6 @@ full iteration again.
 Leaders have no fast path. It would save only 6 of the 500 µs that a leader spends on a publish.
 """
 
-from __future__ import annotations
-
 from broker.core.cluster.cluster import Cluster
 from broker.core.shard.shard import Shard
 from broker.wire.plans import TOPOLOGY

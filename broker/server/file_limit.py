@@ -4,8 +4,6 @@ The default soft limit is low, often 1,024, to protect programs that use select(
 use select(), so it can raise the soft limit to the hard limit.
 """
 
-from __future__ import annotations
-
 import resource
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Records outside the data volume that a node has had data, so that it founds only one cluster."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

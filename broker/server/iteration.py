@@ -3,8 +3,6 @@
 See `engine.py` for the order in which they are called.
 """
 
-from __future__ import annotations
-
 from broker.core.cluster.clock import Clock
 from broker.core.cluster.cluster import Cluster
 from broker.core.cluster.leadership import ShardLeadership

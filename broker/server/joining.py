@@ -4,8 +4,6 @@ The final response contains everything the node needs to start. If the name has 
 directory, the node asks to be rebuilt; see `broker.core.cluster.members.rebuilds`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

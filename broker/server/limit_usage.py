@@ -4,8 +4,6 @@ Each shard's leader measures that shard. Queues measure their own; see
 `broker.services.queues.limit_usage`.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final

@@ -9,8 +9,6 @@ Messages are escaped so that remote data cannot forge a log line. Lines caused b
 clients are rate limited so that they cannot fill the disk.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from types import TracebackType

@@ -3,8 +3,6 @@
 They are outside the store, so that they work while it is damaged or locked by a running node.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from contextlib import suppress

@@ -4,8 +4,6 @@ LMDB memory-maps its file, and network file systems don't reliably support fsync
 shared mappings.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

@@ -10,8 +10,6 @@ Both clusters would then serve clients, each with part of the data.
     lists this node at this address             warns, and stops if it is the only voter
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Verifies passwords in background threads, because each check takes about 100 ms."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Receives frames from peers and dispatches each record to its handler."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, get_args

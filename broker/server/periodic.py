@@ -1,7 +1,5 @@
 """A node's periodic work: heartbeats, request retries and regular checks."""
 
-from __future__ import annotations
-
 from broker.core.cluster.clock import TickProposer
 from broker.core.cluster.cluster import Cluster
 from broker.core.cluster.leadership import ShardLeadership

@@ -7,8 +7,6 @@ The history is expendable: files are not fsynced, a damaged record ends its file
 is only logged and tried again with the next slice.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

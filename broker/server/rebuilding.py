@@ -1,7 +1,5 @@
 """Watches the data directory of a running node, and takes the steps of a rebuild in it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -3,8 +3,6 @@
 The directory itself cannot be renamed, because it is often a mount point. The audit log stays.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

@@ -6,8 +6,6 @@ in the page cache and is mapped again on the next read. The resident set then re
 that the process really needs, which is what memory limits and monitoring should see.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 from pathlib import Path

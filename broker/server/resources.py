@@ -4,8 +4,6 @@ Two emergency reserves let a node start and delete data even after it has run ou
 ballast file on the disk, and LMDB's map, which is larger than `store_bytes_max`.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

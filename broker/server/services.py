@@ -3,8 +3,6 @@
 A new service needs a package, an entry in `SERVICES` and a field in `MachineState`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker.core.metadata.machine import MetadataMachine

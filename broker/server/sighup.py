@@ -7,8 +7,6 @@
 Without a handler, the signal would terminate the process before it transfers its leadership.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from types import FrameType

@@ -5,8 +5,6 @@ the default action, under which SIGHUP kills the node and a container's first pr
 SIGTERM.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -12,8 +12,6 @@ shed last, and only to keep space for the results of running tasks, which would 
 Messages and cached values are never shed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import suppress

@@ -7,8 +7,6 @@
 Logins cannot be checked without the store, so the reason is a fixed text without any names.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager

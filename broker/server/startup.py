@@ -3,8 +3,6 @@
 Whatever the node waits for, it starts over when its data directory changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

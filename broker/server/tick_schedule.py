@@ -5,8 +5,6 @@ once. It returns to single ticks while anything needs them: heavy input, backgro
 election, a timer or a shortage of resources.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker.core.cluster.cluster import SLEEP_MS_MAX, Cluster

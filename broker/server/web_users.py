@@ -1,7 +1,5 @@
 """Gives the HTTP server access to the node's users, password checks and audit log."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

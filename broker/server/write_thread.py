@@ -5,8 +5,6 @@ needs no lock and the thread doesn't contend for the GIL on every record. The lo
 handle frames, ticks and HTTP requests while the thread writes and fsyncs the data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

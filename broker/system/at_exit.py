@@ -6,8 +6,6 @@ therefore be registered early. `kombu_transport.register` does that when Kombu i
 module does it for applications that don't use Kombu.
 """
 
-from __future__ import annotations
-
 import atexit
 import sys
 from contextlib import ExitStack, suppress

@@ -5,8 +5,6 @@ error only once the task is garbage collected. Start jobs with `daemon_thread`, 
 `native_threads.start_thread` or `futures.start_task` instead.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Starts background work, and passes results to callers that may have stopped waiting."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future

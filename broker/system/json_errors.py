@@ -1,7 +1,5 @@
 """Explains syntax errors in hand-edited JSON files."""
 
-from __future__ import annotations
-
 import json
 
 

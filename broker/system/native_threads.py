@@ -3,8 +3,6 @@
 Both libraries monkey-patch `threading` and `_thread` but keep the originals available.
 """
 
-from __future__ import annotations
-
 import _thread
 import os
 import signal

@@ -5,8 +5,6 @@ missing one, so `--task "$UNSET"` would select every task. Every command of `raf
 `celery raftmq` applies these checks before click parses its arguments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from copy import copy
 from typing import Final

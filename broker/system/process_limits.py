@@ -1,7 +1,5 @@
 """Reads this process's memory usage and cgroup limits, which are available only on Linux."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Identifies a process across machines and containers, and checks whether it still exists."""
 
-from __future__ import annotations
-
 import os
 import socket
 import zlib

@@ -1,7 +1,5 @@
 """Builds the command line that runs one of RaftMQ's modules in a new interpreter."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

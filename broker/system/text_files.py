@@ -1,7 +1,5 @@
 """Reads and decodes text files in the encodings that common editors and shells produce."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import sys

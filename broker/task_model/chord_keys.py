@@ -4,8 +4,6 @@ A node stores only the digest of a key, which also covers the virtual host. Each
 body therefore names its own key in a `KEY_FIELD`, so that an erasure can find and delete it.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Final
 

@@ -4,8 +4,6 @@ An `x-death` header is not sufficient. A redriven message keeps it, and a delay 
 tasks by letting them expire.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import NamedTuple, TypeAlias

@@ -3,8 +3,6 @@
 A dependent task already has an id, which its caller knows, but no message yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any, Final

@@ -5,8 +5,6 @@ oldest running tasks, every few seconds. For the others, the state follows from 
 concurrency, because it starts tasks in the order in which it received them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ The dashboard has the same table in `broker/dashboard/labels.js`, and the manual
 `docs/guides/http.md`. A test checks that the three agree.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 LABELS: Final = {

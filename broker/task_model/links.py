@@ -3,8 +3,6 @@
 The message is the only evidence of an errback that Celery calls directly, which leaves no run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime

@@ -4,8 +4,6 @@ Their messages belong to built-in tasks, and name the *mapped* task only in the 
 decode bodies, so the sender repeats that name in a header.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The header with which an operator's retry names the task ID that the application knows."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 ORIGINAL: Final = "raftmq_original"

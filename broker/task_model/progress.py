@@ -4,8 +4,6 @@ An application can reuse a task ID, so a checkpoint also names its *call*: the m
 delivered the task. Each `self.retry()` carries that name in a header.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 from typing import Any, Final

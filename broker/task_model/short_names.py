@@ -1,7 +1,5 @@
 """Shortens task names for display."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -11,8 +11,6 @@ There are three kinds of evidence: the task's messages, its stored result and it
 history. Any of them may be missing, or left over from an earlier use of the same task id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, timezone

@@ -4,8 +4,6 @@ Kombu uses the standard library, which accepts lone surrogates, NaN and Infinity
 whole document that contains one of them, so such documents take the slower parser.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

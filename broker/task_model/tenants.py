@@ -1,7 +1,5 @@
 """The headers that identify the tenant of a call."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

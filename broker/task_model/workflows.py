@@ -5,8 +5,6 @@ A message's body is [args, kwargs, links]. The links, like the options of each s
 unvalidated and can be large, so it is parsed one node at a time, and malformed parts are empty.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 

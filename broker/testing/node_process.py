@@ -5,8 +5,6 @@ because another process took one of its ports, it is started again on new ports,
 attempts in total.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import selectors

@@ -8,8 +8,6 @@ It starts faster than `raftmq node` because it does not import the CLI and accep
 the HTTP server is up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

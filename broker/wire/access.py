@@ -3,8 +3,6 @@
 Users are stored on the metadata shard. Each operation is defined next to its command.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum
 from typing import Any, Final, TypeAlias

@@ -1,7 +1,5 @@
 """Protocol for recording the outcome of backups. Shard 0 stores the record."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, TypeAlias
 

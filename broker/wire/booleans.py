@@ -1,7 +1,5 @@
 """Parses booleans as users write them in queries, options and settings."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _VALUES: Final = {

@@ -31,8 +31,6 @@ means that several sessions are writing it. For the full design, see docs/intern
 Numeric values and field order are part of the protocol and the storage format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum
 from typing import ClassVar, Final, NamedTuple, TypeAlias

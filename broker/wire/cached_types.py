@@ -6,8 +6,6 @@ A value that consists only of the format's own types has no trailer. Readers tha
 trailer get the value without it, so any MessagePack or JSON decoder can read what they receive.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 _MARK: Final = b"\xc1raftmq types\x01"

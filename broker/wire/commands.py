@@ -19,8 +19,6 @@ tag. Add fields only at the end, and give them a default.
 Each service defines its commands in its own module, and this module collects them.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping, Sequence
 from itertools import accumulate, pairwise

@@ -4,8 +4,6 @@ They apply only to a message that also has a `dedup_id`. The publisher's node ha
 writes them to the log as the option `RELAY_LOGGED`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Annotated, Any, Final

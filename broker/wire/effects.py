@@ -8,8 +8,6 @@ Effects are structs because nearly every command creates one, and a struct is se
 to create and to read than a named tuple.
 """
 
-from __future__ import annotations
-
 from typing import Any, TypeAlias
 
 import msgspec

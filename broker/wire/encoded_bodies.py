@@ -3,8 +3,6 @@
 Kombu is not used, because a node may not have it, and its decoders have no limit on their output.
 """
 
-from __future__ import annotations
-
 import bz2
 import lzma
 import zlib

@@ -8,8 +8,6 @@
    then logs `ErasureFinish`. After a failover, the new leader continues with the queue.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from enum import IntEnum
 from typing import Annotated, Final, TypeAlias

@@ -1,7 +1,5 @@
 """Derives failure causes, which are error messages with their numbers and IDs masked."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from typing import Final

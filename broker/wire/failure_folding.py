@@ -11,8 +11,6 @@ Both shards and clients fold their lists, and a folded list can be merged and fo
 failed run is still counted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -12,8 +12,6 @@ The salt is stored with the hashes, because they must stay searchable after a re
 precomputed tables, but not the guessing of short words by someone who has the stored data.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from functools import lru_cache, partial

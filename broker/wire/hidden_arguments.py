@@ -5,8 +5,6 @@ UUIDs, integers of up to nine digits, and the names of keyword arguments. A valu
 whole, because a part of a string may be a part of a link or of a card number.
 """
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from typing import Final

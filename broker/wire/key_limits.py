@@ -10,8 +10,6 @@ compatibility, the values are validated only in commands with `has_limits`, and 
 a log is ignored.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

@@ -5,8 +5,6 @@ tasks run, and follow the history's retention and erasures. As in `tasks.py`, ea
 bounded amount of work on every shard.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from broker.wire.base import ClientOperation

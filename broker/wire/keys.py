@@ -7,8 +7,6 @@ which the queue's `FairScheduler` gets it. Messages without a key share the key 
 The limits are defined in `key_limits.py`. The message option `key` is unrelated; see `task_key`.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, NamedTuple, TypeAlias
 
 import msgspec

@@ -1,7 +1,5 @@
 """How much of a limit is in use. Nodes measure it, and `broker.health.limits` reports it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

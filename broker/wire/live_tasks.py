@@ -5,8 +5,6 @@ of work on every shard, and a long scan takes several operations. Its cursor has
 each shard with more messages: the shard, and the last due time, message id and queue id scanned.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated, Final
 

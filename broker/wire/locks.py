@@ -9,8 +9,6 @@ has numbered. A wait, and the lock granted to it, are identified by the `seq` of
 Numeric values are part of the protocol and the storage format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum
 from typing import Final, NamedTuple, TypeAlias

@@ -3,8 +3,6 @@
 Each operation is defined next to its command.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntFlag
 from typing import Any, Final, TypeAlias

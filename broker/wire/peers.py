@@ -13,8 +13,6 @@ Snapshot chunks (`Bodies`, `State`) are sent in separate frames with number 0, o
 connections, so that they do not delay other traffic. A lost chunk is requested again.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Any, TypeAlias, cast
 

@@ -1,7 +1,5 @@
 """Finds a phrase, such as an email address, in the forms in which tasks and results store it."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

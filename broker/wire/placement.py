@@ -12,8 +12,6 @@ a node moves little more than the shards that the new node takes over. Clusters 
 separate algorithm below.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b

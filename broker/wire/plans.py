@@ -5,8 +5,6 @@ and queries are addressed to a *place*, which is either a shard number or the na
 hosts a memory queue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable
 from typing import Final, NamedTuple, TypeAlias
 

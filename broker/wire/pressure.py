@@ -4,8 +4,6 @@ Nodes exchange these reports, and they appear in the status. Enumerations are se
 so that a later version can add members.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final
 

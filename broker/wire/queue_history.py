@@ -1,7 +1,5 @@
 """Queue history: the client operation, its response, and the samples that nodes exchange."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import msgspec

@@ -13,8 +13,6 @@ Each operation is defined next to its command. Declaring and deleting queues is 
 `metadata.py`, except for the commands that go to a queue's own shard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, IntEnum
 from hashlib import blake2b

@@ -5,8 +5,6 @@ does not accept. Its grammar therefore cannot grow. Instead, the node that recei
 rewrites other spellings before it proposes the command.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from fractions import Fraction

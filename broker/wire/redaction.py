@@ -1,7 +1,5 @@
 """Removes secrets from error messages and tracebacks before they are stored or displayed."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ The publisher's node validates `RESEND` and writes it to the log as `RESEND_LOGG
 support it. Nodes of earlier releases log `RESEND` unchanged, without effect.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -6,8 +6,6 @@ parts are 15-byte digests (see `broker.services.results.routes`). `ttl_ms` is a 
 measured in log time, where 0 means no expiry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, Final, TypeAlias
 

@@ -1,7 +1,5 @@
 """The effects of a retry or a redrive, as its preview and its result report them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """Failure causes with the outcomes of their retries, as the CLI and the HTTP API report them."""
 
-from __future__ import annotations
-
 import msgspec
 
 from broker.wire.tasks import FailureCause, HistoryGap

@@ -1,7 +1,5 @@
 """Tokenization for the text search of both finished and unfinished tasks."""
 
-from __future__ import annotations
-
 import re
 import string
 from typing import Final

@@ -5,8 +5,6 @@ hidden. They cannot always be parsed, because Celery truncates them and does not
 If the end of a secret is uncertain, the rest of the string is masked with it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterable, Iterator
 from functools import lru_cache

@@ -5,8 +5,6 @@ must derive the same name to exclude each other. It is displayed as a holder's f
 a digest would reveal a weak password.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

@@ -5,8 +5,6 @@ offers it to workers with other code. An operator *pauses* a task name in a whol
 `broker/services/queues/set_aside/` describes how a queue handles both.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final, TypeAlias
 

@@ -35,8 +35,6 @@ Message options are passed in `Publish.options`:
 invalid values before they reach the log, and an invalid value that is in the log anyway is ignored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum
 from typing import Any, NamedTuple

@@ -7,8 +7,6 @@ Slices are stored in pages. A page is a zlib-compressed msgpack list of [start t
 {task name: `TaskCounts`}] pairs.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final

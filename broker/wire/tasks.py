@@ -9,8 +9,6 @@ long search takes several operations. The cursors `after` and `next` contain one
 the position at which to continue, or 0 if the shard has no more results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from typing import Annotated, Final, TypeAlias

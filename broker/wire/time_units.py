@@ -1,7 +1,5 @@
 """The time units that durations and rates accept."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _DAY_MS: Final = 86_400_000

@@ -5,8 +5,6 @@ the option `UNIQUE_LOGGED`, because the state machine does not read payloads. Th
 is described in `broker/services/queues/unique/`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from datetime import timedelta

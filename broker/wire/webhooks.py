@@ -3,8 +3,6 @@
 Shard 0 stores both URLs. They are secrets, so no response contains them.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, TypeAlias
 from urllib.parse import urlsplit

@@ -16,8 +16,6 @@ authenticates a peer, and the PROOF command, which replaces that proof. ERROR gi
 closing a connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -10,8 +10,6 @@ idempotent, so an upgrade that has timed out can be repeated.
 The chart can be used with any image since 0.2.0, so this file imports only names of that release.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Run a mock bank locally, send 15 payments for each of two accounts, and print a summary."""
 
-from __future__ import annotations
-
 import time
 from http.server import BaseHTTPRequestHandler, HTTPServer
 

@@ -7,8 +7,6 @@
 The mock bank allows five calls per second for each account, and temporarily locks one account.
 """
 
-from __future__ import annotations
-
 import os
 from urllib.error import HTTPError
 from urllib.request import urlopen

@@ -9,8 +9,6 @@ The second command serves the pages. Set `PAGES_SITE` to fetch them from another
 `PAGES_DATABASE` to store them in another database, such as `postgresql+asyncpg:///pages`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Request pages from the web service, without a server, and list them once they are stored."""
 
-from __future__ import annotations
-
 import sys
 
 from fastapi.testclient import TestClient

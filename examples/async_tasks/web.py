@@ -1,7 +1,5 @@
 """The web service, which `uvicorn examples.async_tasks.web:api` serves."""
 
-from __future__ import annotations
-
 from fastapi import FastAPI
 from sqlalchemy import select
 from sqlalchemy.ext.asyncio import AsyncSession

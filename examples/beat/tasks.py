@@ -7,8 +7,6 @@ One scheduler is active and the other is on standby. If you kill the active one,
 after the last run, without repeating or skipping any.
 """
 
-from __future__ import annotations
-
 import os
 
 from celery import Celery

@@ -6,8 +6,6 @@ The office process changes a price while the shop process has a cached copy. Bot
 same expensive discount, and only one of them computes it.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from multiprocessing import Pipe, Process

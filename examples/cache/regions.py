@@ -4,8 +4,6 @@ pip install 'raftmq[dogpile]'
 python examples/cache/regions.py
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

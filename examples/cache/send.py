@@ -1,7 +1,5 @@
 """Invalidate the cached price for all workers, then send eight orders."""
 
-from __future__ import annotations
-
 from examples.cache.tasks import order, price
 
 

@@ -6,8 +6,6 @@
 The first process that needs the price looks it up. The others then read it from the cache.
 """
 
-from __future__ import annotations
-
 import os
 import time
 

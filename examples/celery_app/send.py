@@ -1,7 +1,5 @@
 """Send some tasks. Each call returns once a majority of the nodes have the task on disk."""
 
-from __future__ import annotations
-
 import sys
 
 from examples.celery_app.tasks import add, fragile

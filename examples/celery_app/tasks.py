@@ -7,8 +7,6 @@ If its worker crashes, a task fails and is kept until you retry it. `add` is saf
 has `acks_late`, and runs again by itself.
 """
 
-from __future__ import annotations
-
 import os
 
 from celery import Celery

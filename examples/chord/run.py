@@ -1,7 +1,5 @@
 """Run a chord and wait for its result."""
 
-from __future__ import annotations
-
 import sys
 
 from celery import chord

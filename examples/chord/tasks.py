@@ -7,8 +7,6 @@ The cluster counts each header task once, even if it is redelivered, and the bod
 finished. The result is pushed to `get()`, which does not poll.
 """
 
-from __future__ import annotations
-
 import os
 
 from celery import Celery

@@ -8,8 +8,6 @@ connection, so if a node fails, the client fails over and its unacknowledged mes
 lost nor redelivered.
 """
 
-from __future__ import annotations
-
 import os
 
 from raftmq import Client, Delivery

@@ -1,7 +1,5 @@
 """Declare the dead-letter queue, then send some orders."""
 
-from __future__ import annotations
-
 import sys
 
 from examples.dead_letters.tasks import declare_dead_letters, order

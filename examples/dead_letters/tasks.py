@@ -11,8 +11,6 @@ exchange, with its history in the `x-death` header. So is a poison task that has
 workers, which keeps it from crashing more.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

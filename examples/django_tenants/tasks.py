@@ -12,8 +12,6 @@ once for all three, and the order that is rolled back sends nothing. Finally, Gl
 report for 7:00 in its own time zone, and requests the first one immediately.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Simulate requests from two tenants in quick succession."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -1,7 +1,5 @@
 """Schedule two tasks, due in seven seconds and tomorrow, then look up and revoke the second."""
 
-from __future__ import annotations
-
 from examples.eta.tasks import URL, remind
 from raftmq import Client
 

@@ -8,8 +8,6 @@ disk until a few seconds before it is due, so it uses no worker memory or prefet
 restarts of workers and nodes.
 """
 
-from __future__ import annotations
-
 import os
 
 from celery import Celery

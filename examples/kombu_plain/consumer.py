@@ -3,8 +3,6 @@
 python examples/kombu_plain/consumer.py
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from typing import Any

@@ -3,8 +3,6 @@
 python examples/kombu_plain/producer.py 10
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

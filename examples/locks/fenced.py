@@ -7,8 +7,6 @@ its work, as it would if its machine stalled. The lock reports the loss. Even if
 that and writes anyway, the row rejects its stale token.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import threading

@@ -7,8 +7,6 @@ If you kill the leader, the other process takes over when the two-second lease e
 second argument limits the number of rounds.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """Send low-priority tasks first and high-priority tasks last."""
 
-from __future__ import annotations
-
 from examples.priorities.tasks import handle
 
 

@@ -8,8 +8,6 @@ send the tasks before you start the worker. Even with a prefetch of 1, a task th
 already reserved cannot be overtaken.
 """
 
-from __future__ import annotations
-
 import os
 
 from celery import Celery

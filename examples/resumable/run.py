@@ -1,7 +1,5 @@
 """Start the task and follow its progress. The optional argument is the number of pages."""
 
-from __future__ import annotations
-
 import sys
 import time
 

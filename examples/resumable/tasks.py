@@ -7,8 +7,6 @@ While the task runs, stop the worker with Ctrl-C and start it again. It exits af
 page, and the task continues with the next one.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Any

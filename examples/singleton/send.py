@@ -1,7 +1,5 @@
 """Send bookings for two customers, and request the same report three times."""
 
-from __future__ import annotations
-
 from examples.singleton.tasks import book, report
 
 

@@ -8,8 +8,6 @@ that finds the lock busy is republished with a short delay. Only one of the repo
 the others are skipped.
 """
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -10,8 +10,6 @@ This example uses plain WSGI. For Django, Flask and FastAPI, a one-line middlewa
 request's publishes; see docs/guides/fastapi-and-flask.md.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

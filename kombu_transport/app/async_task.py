@@ -3,8 +3,6 @@
 Celery sees an ordinary function. `runtime.async_runs` runs the coroutine.
 """
 
-from __future__ import annotations
-
 import atexit
 import inspect
 from collections.abc import Callable, Coroutine

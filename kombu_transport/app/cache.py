@@ -10,8 +10,6 @@ Create the cache before the worker's pool starts. Each forked process then keeps
 copies, which its threads and greenlets share.
 """
 
-from __future__ import annotations
-
 from functools import cache as once
 from typing import Any
 

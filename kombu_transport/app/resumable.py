@@ -1,7 +1,5 @@
 """The `resumable` decorator, with which a long task continues from its last checkpoint."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import warnings

@@ -14,8 +14,6 @@ that check tokens (`docs/guides/locks.md`). If the process dies, the lock is rel
 expires.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

@@ -15,8 +15,6 @@ worker crashes. To detect that case, the lock's note starts with the holder's ta
 Any other call has no message to republish, so it waits for the lock in its caller's slot.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterator

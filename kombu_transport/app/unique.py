@@ -5,8 +5,6 @@ overrides `apply_async` instead of requiring a base class, so that the task keep
 own base class, such as Django's with `delay_on_commit`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Sequence
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A cache that lets a task wait through an outage, as the task does when it sends another."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from functools import partial

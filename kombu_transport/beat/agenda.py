@@ -1,7 +1,5 @@
 """The active scheduler's view of the stored entries, ordered by due time."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The Python API for schedule entries that are changed at run time."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta, tzinfo

@@ -5,8 +5,6 @@ maps to two instants. Celery's own calculation is not used because its versions 
 transition days, and all schedulers must compute the same due times.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime, time, timedelta, timezone, tzinfo
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Human-readable descriptions of schedule entries, which nodes can display without Celery."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from datetime import UTC, timedelta
 from itertools import pairwise

@@ -8,8 +8,6 @@ sending each task, the scheduler checks that it is still active. The check uses 
 and does not block.
 """
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from enum import Enum

@@ -1,7 +1,5 @@
 """Detects application customizations that affect the beat scheduler."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any, Final
 

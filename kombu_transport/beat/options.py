@@ -1,7 +1,5 @@
 """Beat scheduler options, read from the `app.conf.raftmq_beat` dictionary."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ A separate thread opens a session for each report, and takes no lock. The schedu
 neither waits for a report nor is affected by its failure.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

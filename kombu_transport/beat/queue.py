@@ -1,7 +1,5 @@
 """A queue of due schedule entries, with constant amortized cost per due entry."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from datetime import datetime

@@ -5,8 +5,6 @@ confirmed. If the scheduler crashes in between, its successor resends the task w
 deduplication id, and the broker drops the duplicate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Detects that RaftMQ's scheduler takes the place of the application's own class."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from typing import Any, Final

@@ -13,8 +13,6 @@ Celery's own scheduler, and its deduplication id contains the time of the previo
 The active scheduler also stores a description of its entries for `raftmq schedule list`.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from typing import Any

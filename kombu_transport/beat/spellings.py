@@ -6,8 +6,6 @@ and only the forms that Celery rejects are rewritten. An expression that both ac
 meaning, so moving it from `beat_schedule` or django-celery-beat never changes its times.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from contextlib import suppress

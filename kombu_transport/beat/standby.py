@@ -8,8 +8,6 @@ that their difference ends, so it is tolerated for `OVERLAP_S`.
 Sending the standby's entries as well would repeat the runs of an entry that a deploy renames.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterable, Mapping, Set

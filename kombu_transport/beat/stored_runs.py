@@ -1,7 +1,5 @@
 """Sends the due runs of stored entries, and the manual runs of all entries, in batches."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta, timezone
 from typing import Any, Final, NamedTuple
 

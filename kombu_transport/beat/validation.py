@@ -1,7 +1,5 @@
 """Builds stored schedule entries from what applications and operators specify."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Finds tasks of celery-batches whose batches cannot fill, because a worker reserves too few."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

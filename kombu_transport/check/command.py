@@ -3,8 +3,6 @@
 Like `kombu_transport.plugin`, which registers it, this module imports `broker` only when it runs.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Finds the `async def` tasks that nothing awaits, and that therefore never run."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

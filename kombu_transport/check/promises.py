@@ -1,7 +1,5 @@
 """Decides which of the README's promises hold for an application, and what the others need."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Reports what `safe_defaults=1` in a URL has changed, and where it has no effect."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

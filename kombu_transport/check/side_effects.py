@@ -3,8 +3,6 @@
 Setting one of these to the value that otherwise applies is not the same as leaving it unset.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds an application's tasks, and where the values of their options come from."""
 
-from __future__ import annotations
-
 from itertools import takewhile
 from typing import Any
 

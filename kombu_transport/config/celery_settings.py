@@ -1,7 +1,5 @@
 """Changes the settings of a Celery application, whichever broker it uses."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

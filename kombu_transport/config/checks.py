@@ -1,7 +1,5 @@
 """Checks of virtual hosts and transport options, which every client runs before it connects."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """The result of applying a rule to a setting, and how such results are grouped and logged."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator
 from difflib import get_close_matches

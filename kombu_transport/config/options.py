@@ -4,8 +4,6 @@ Parsing skips unknown options, because Kombu also stores retry policy arguments 
 `kombu_transport.check` reports those that have no effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any, TypeVar

@@ -4,8 +4,6 @@ Flower selects a broker class by URL scheme and has no hook for additional schem
 wraps the selection and intercepts only RaftMQ's schemes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any, Final

@@ -14,8 +14,6 @@ Celery events and remote control messages are not traced because of their volume
 a heartbeat every two seconds, and every other worker receives it.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Callable, Iterator

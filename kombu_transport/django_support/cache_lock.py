@@ -9,8 +9,6 @@ timeout expires. `check` returns a fencing token, which lets other services reje
 holder that has lost the lock but is still running.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Copies the periodic tasks in django-celery-beat's tables to the cluster's schedule."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 from enum import Enum

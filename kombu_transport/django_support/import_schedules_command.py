@@ -3,8 +3,6 @@
 Like `kombu_transport.plugin`, which registers it, this module imports `broker` only when it runs.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 

@@ -3,8 +3,6 @@
 `fnmatch` is unsuitable, because it has no backslash escapes and negates a set with `!`, not `^`.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ Django has no registry of tasks, and a task's module may not be imported until i
 the signatures cannot be listed as they are for Celery tasks.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -10,8 +10,6 @@ sends any rows that remain (`sweeper.py`).
 This package is also a Django app. If it is installed, `delay_on_commit` uses the outbox.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The Django app, which creates the outbox table and routes `delay_on_commit` through it."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext

@@ -4,8 +4,6 @@ Celery is given an ordinary Kombu producer whose channel only records. Routers, 
 signals therefore run as usual, in the caller's context, and no connection is opened.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """The outbox in a Django database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence, Sized
 from functools import partial
 from typing import Any, Final

@@ -4,8 +4,6 @@ An unqualified name can resolve to a tenant's own table, which no worker reads. 
 schema instead would send the rows of another installation that shares the database.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextvars import Context
 from typing import Any, Final, NamedTuple, TypeAlias

@@ -1,7 +1,5 @@
 """The outbox table in a Django project. `rows.Row` describes the columns."""
 
-from __future__ import annotations
-
 from django.db import models
 
 from kombu_transport.outbox.rows import APPLICATION_CHARS_MAX, TABLE_NAME

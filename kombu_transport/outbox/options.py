@@ -1,7 +1,5 @@
 """Outbox options, read from the `app.conf.raftmq_outbox` dictionary."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -9,8 +9,6 @@ queue to forget the ID sooner. Only a process that read the row before its delet
 publish it then, and none does so more than `SWEEP_TIMEOUT_S` after reading it.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """The rows of the outbox table, and the interface through which they are read and deleted."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, Protocol

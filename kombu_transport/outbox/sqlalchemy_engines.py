@@ -1,7 +1,5 @@
 """The SQLAlchemy databases that workers sweep, and which of them a session is connected to."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, TypeAlias

@@ -5,8 +5,6 @@ would skip rows that commit out of order, and does not use LISTEN, which fails b
 The election only avoids wasted work: two sweepers would still queue each task once.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

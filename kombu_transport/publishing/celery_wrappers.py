@@ -4,8 +4,6 @@ Applications on other brokers call these wrappers too, so the rest of RaftMQ is 
 RaftMQ connections and tasks.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from functools import wraps

@@ -6,8 +6,6 @@ ID of the send travels in the body's options, so that every part has it.
 Applications on other brokers use this module too, so it imports the rest of RaftMQ late.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable

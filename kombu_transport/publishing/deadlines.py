@@ -1,7 +1,5 @@
 """Derives the deadline for sending a task from the application's settings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 from typing import Any, Final, NamedTuple

@@ -6,8 +6,6 @@ the hash of Kombu's JSON, and departs from that only for values that can differ 
 Applications on other brokers use this module too, so it must not import the rest of RaftMQ.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 from collections import OrderedDict

@@ -7,8 +7,6 @@ The first of these rules that applies determines the key:
 3. A task that is sent by or on behalf of a task inherits that task's key.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from broker.client.scopes import request_with

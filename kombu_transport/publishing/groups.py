@@ -9,8 +9,6 @@ Celery has no hook for this, so RaftMQ wraps one of its methods. Other transport
 connections with `batch_groups = False`, keep Celery's behavior.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -12,8 +12,6 @@ deleting a header is enough.
     lazy string, or with `__json__`    its JSON value        that of the JSON value
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone

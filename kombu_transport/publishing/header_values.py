@@ -4,8 +4,6 @@ The `ESCAPED` property lists the escaped headers so that the receiver can restor
 older workers see the escaped strings.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Any, Final

@@ -4,8 +4,6 @@ When Celery sends a task without these headers, as it does for a retry, it recom
 real arguments. The task history, its search and queue listings would then expose the arguments.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from broker.wire.plain_values import escape_surrogates

@@ -4,8 +4,6 @@ A high rate does not prove a loop, because a busy server has one too. So the cal
 sampled, and two samples must find the same invocation of the same function.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import threading

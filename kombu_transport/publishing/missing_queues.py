@@ -8,8 +8,6 @@ the second attempt is also unroutable, the application evidently does not declar
 the error is permanent.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from amqp import exceptions as amqp

@@ -9,8 +9,6 @@ delay. Celery detects quorum queues with a single function, which receives the t
 type. This module makes that function report no quorum queues for RaftMQ.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import Any

@@ -4,8 +4,6 @@ Celery's calls can only return a count, and an exception would suggest that noth
 this is logged, and `celery purge` also exits with 1 once it has purged all of its queues.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterator

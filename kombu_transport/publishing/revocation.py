@@ -9,8 +9,6 @@ The task is then delivered one last time, marked as revoked, and a worker stores
 result, `get()` returns and chords complete even if no worker received the broadcast.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from uuid import UUID

@@ -3,8 +3,6 @@
 Celery discards a route's headers, such as a fairness key, if the call has any headers.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 

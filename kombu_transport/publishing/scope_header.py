@@ -1,7 +1,5 @@
 """Adds the `raftmq_scope` header to outgoing tasks."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any, Final
 

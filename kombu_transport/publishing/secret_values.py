@@ -1,7 +1,5 @@
 """Finds the values of secret arguments, and masks them in other text, such as an error message."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

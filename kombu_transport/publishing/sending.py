@@ -3,8 +3,6 @@
 Applications on other brokers use this module too, so it must not import the rest of RaftMQ.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from functools import wraps

@@ -7,8 +7,6 @@ the ID of each step, and the task and group IDs that Celery would draw at random
 Applications on other brokers use this module too, so it must not import the rest of RaftMQ.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextvars import ContextVar, Token

@@ -7,8 +7,6 @@ Messages are sent immediately, so if a group's tasks are generated slowly, the f
 the meantime.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from contextvars import ContextVar

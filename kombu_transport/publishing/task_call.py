@@ -6,8 +6,6 @@ earlier attempts (see `broker.wire.resends`). If the deadline passes, the call r
 Kombu does not retry.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Mapping

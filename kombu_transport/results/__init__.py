@@ -6,8 +6,6 @@ parts and sends its body, and `unconfirmed.py` tracks the writes that a worker h
 The backend class is imported lazily, because the transport also uses this package without Celery.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 

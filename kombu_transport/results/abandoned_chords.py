@@ -12,8 +12,6 @@ A scan is not atomic, so it could miss a workflow that keeps moving between shar
 reads the newest messages several times, and three consecutive sweeps must agree.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import suppress

@@ -4,8 +4,6 @@ The cluster pushes results to the client's I/O thread, which hands them to the l
 no thread of its own and does not poll.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading

@@ -5,8 +5,6 @@ errors and retries are those of a single call, and the others only discard local
 backend that overrides one of the methods involved is left out, because it may read or keep a value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field

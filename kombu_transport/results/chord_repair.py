@@ -9,8 +9,6 @@ The repair chord is an ordinary chord in the cluster, so only one worker sends t
 and the failing chord both write before they read, so at least one of them sees the other's write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import chain, compress

@@ -8,8 +8,6 @@ A watch is itself a chord that never completes, because a shard can list only th
 parts is a *note*, which is a line of JSON and optional data.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from hashlib import blake2b
 from operator import methodcaller

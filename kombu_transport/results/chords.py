@@ -14,8 +14,6 @@ the claim without knowing, and the chord may have ended by the time that it read
 If RaftMQ is the broker too, an open chord does not expire; see `chord_watch.py`.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable

@@ -11,8 +11,6 @@ The consumer tracks the watched keys and watches them again on a new client if t
 The cluster then sends their current values, so no result is missed.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

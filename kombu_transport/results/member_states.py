@@ -4,8 +4,6 @@ Celery polls the tasks of a group one by one, in the order in which it registere
 polls a chord's header, before it waits for the body and periodically while it waits.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Container
 from math import inf

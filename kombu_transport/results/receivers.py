@@ -1,7 +1,5 @@
 """Detects the signal receivers that may expect a task's result to be readable."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from celery.signals import task_postrun, task_success

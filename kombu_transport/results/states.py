@@ -4,8 +4,6 @@ The `AsyncResult` objects for one task may belong to different backends, for exa
 applications, so each backend decodes the state with its own settings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

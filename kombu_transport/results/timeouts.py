@@ -1,7 +1,5 @@
 """Builds the error for a result that did not arrive in time, with the reason if it is known."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from itertools import islice

@@ -10,8 +10,6 @@ The worker runs its next task in the meantime. Responses are handled by the clie
 other threads block only when a limit is reached or the worker shuts down.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 import weakref

@@ -3,8 +3,6 @@
 Each function does nothing unless the application has imported asgiref.
 """
 
-from __future__ import annotations
-
 import sys
 import weakref
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Each is held by an asyncio task of its own, because some libraries must be enter
 task. If the caller that opens it is canceled, the next waiting one starts again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -9,8 +9,6 @@ A run ends only when its coroutine and its blocking calls have ended. Whatever w
 waiting thread cancels the coroutine instead, and is raised once the coroutine has cleaned up.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import logging

@@ -3,8 +3,6 @@
 Nothing here waits for Celery's connection pool, because the caller itself may have exhausted it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -5,8 +5,6 @@ exception in a fork handler, and its own fork handlers take longer with each of 
 The child would keep running, and `multiprocessing.Pool` would wait for it indefinitely.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

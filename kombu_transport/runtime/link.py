@@ -8,8 +8,6 @@ and an I/O thread for each would be too expensive. A child process never uses or
 client.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -5,8 +5,6 @@ replace after any error. All threads share the session, and a forked child opens
 `kombu_transport.runtime.link`).
 """
 
-from __future__ import annotations
-
 from typing import Any
 from weakref import WeakKeyDictionary
 

@@ -4,8 +4,6 @@ A task waits before it publishes or ends, because either may prompt another proc
 state. Applications on other brokers use this module too, so it must not import the rest of RaftMQ.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Any, Final, Protocol
 

@@ -10,8 +10,6 @@ before it has stored a failure. The first request is therefore only remembered. 
 once the delivery is FINISHED, so that no message is removed before its outcome is durable.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum, auto
 from functools import cache
 from typing import Final, NamedTuple

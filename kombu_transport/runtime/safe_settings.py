@@ -5,8 +5,6 @@ URL at any time and in many ways, most of which Celery does not announce. Applic
 brokers load this module, so it must not import `broker`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, Final

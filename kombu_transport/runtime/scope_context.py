@@ -4,8 +4,6 @@ Applications on other brokers load this module, so the rest of RaftMQ is importe
 application that has the setting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from functools import wraps

@@ -1,7 +1,5 @@
 """Recognizes the SQL statements that a rollback cannot undo, because they write nothing."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -8,8 +8,6 @@ dispatching that event, and no event follows the commit of a `Connection`. Outsi
 wrappers do nothing.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import traceback

@@ -5,8 +5,6 @@ every other thread counts too. The worker's own process also has the main loop a
 server, so a thread counts there only if a task started it, and only while a task is running.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

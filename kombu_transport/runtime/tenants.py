@@ -3,8 +3,6 @@
 This is also the only module that selects django-tenants' schemas.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Callable, Iterator, Mapping

@@ -7,8 +7,6 @@ Both last only while that task runs, because the thread may go on to serve other
 Applications on other brokers use this module too, so it must not import the rest of RaftMQ.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import weakref

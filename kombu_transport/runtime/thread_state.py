@@ -3,8 +3,6 @@
 Both frameworks do this only around their own tasks and requests.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Delays a value until the open Django and SQLAlchemy transactions have been committed."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext

@@ -8,8 +8,6 @@ task runs, and `raftmq task revoke` does not send any.
 Celery on its own can only kill a task's process (`terminate=True`), and only in the prefork pool.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Callable, Iterable

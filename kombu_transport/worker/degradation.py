@@ -1,7 +1,5 @@
 """Logs and reports the features that a worker has turned off, for all tasks or for some."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ thread of the task keys, which works even while a solo worker is busy. Only the 
 change Celery's set of revoked IDs, so the keys are kept here until it has matched them to tasks.
 """
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict
 from collections.abc import Callable

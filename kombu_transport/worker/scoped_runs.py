@@ -7,8 +7,6 @@ The context manager is left when the task's function ends, before the outcome is
 may commit a transaction. It is then entered again for the handlers, errbacks and successors.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

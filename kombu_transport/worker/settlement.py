@@ -3,8 +3,6 @@
 This is the only module of the worker that settles messages, frees their slots and counts crashes.
 """
 
-from __future__ import annotations
-
 import logging
 from _thread import RLock  # gevent and eventlet replace the one in `threading`
 from collections.abc import Callable

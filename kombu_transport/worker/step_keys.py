@@ -8,8 +8,6 @@ Anything else that sends or redrives a message starts a new call. So does a hand
 after its run has had an outcome.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterator, Mapping

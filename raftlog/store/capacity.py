@@ -1,7 +1,5 @@
 """Measures the store's disk usage and remaining capacity."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -9,8 +9,6 @@ with an empty one. The rename is atomic, so a crash leaves either the old or the
 attempt cleans up after a failed one.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from functools import partial

@@ -4,8 +4,6 @@ btrfs, ZFS and bcachefs never overwrite a block, and keep the old one while a sn
 does so only for the blocks that a file shares with a reflink copy, which `cp` makes by default.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

@@ -9,8 +9,6 @@ On macOS, plain `fsync` leaves data in the drive's volatile cache, where a power
 it.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

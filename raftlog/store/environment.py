@@ -7,8 +7,6 @@ journal        small writes that may not be in LMDB yet; see journal.py
 commit.failed  ID of a transaction whose commit failed; see meta.py
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

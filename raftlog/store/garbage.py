@@ -10,8 +10,6 @@ These records are never read again, and the same rules find them after a restart
 transaction has to delete an unbounded number of them.
 """
 
-from __future__ import annotations
-
 import lmdb
 
 from raftlog.group_state import GroupState

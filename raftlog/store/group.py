@@ -1,7 +1,5 @@
 """The on-disk storage of a single group, as read by the Raft core and the broker."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from contextlib import AbstractContextManager

@@ -9,8 +9,6 @@ later batches. Every LMDB transaction must therefore merge the journal, because 
 marks the journal's contents as already merged.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path

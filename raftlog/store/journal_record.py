@@ -17,8 +17,6 @@ missing or incomplete batch ends the journal, because it is a torn write from wh
 Batches are written sequentially, so a complete batch after that point indicates corruption.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from struct import Struct
 from typing import NamedTuple

@@ -19,8 +19,6 @@ the store recorded that the commit failed.
 LMDB writes integers in native byte order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from struct import Struct, calcsize
 

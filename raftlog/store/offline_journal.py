@@ -1,7 +1,5 @@
 """Journal access for offline tools that open a stopped node's data directory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

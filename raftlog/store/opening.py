@@ -1,7 +1,5 @@
 """Verifies and loads a store's groups at startup."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from raftlog.group_state import GroupState, Identity

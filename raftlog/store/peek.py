@@ -1,7 +1,5 @@
 """Lets a node inspect its data directory, read-only, before it opens the store."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -8,8 +8,6 @@ The owning thread must not use the store until `filled` is called, and must not 
 before `end`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

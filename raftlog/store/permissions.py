@@ -5,8 +5,6 @@ revoked. Access for the group alone is assumed to be deliberate, for example for
 left unchanged. The files follow the permissions of the directory.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -9,8 +9,6 @@
 Reads verify checksums and raise `CorruptRecord` on a mismatch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TypeAlias

@@ -12,8 +12,6 @@ A 32-bit checksum is sufficient because the replacement comes from a replica: it
 or from an unrelated log. The checksum does not need to resist forgery.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

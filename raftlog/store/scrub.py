@@ -8,8 +8,6 @@ it would already have raised an error. Chain checksums between entries are verif
 slice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from functools import partial

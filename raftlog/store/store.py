@@ -20,8 +20,6 @@ unknown after a failed fsync. A corrupt record is always reported and never skip
 docs/internals/storage.md for an overview.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress

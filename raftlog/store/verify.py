@@ -7,8 +7,6 @@ individual checksums, so a missing one is not detected unless it is a chunk of t
 checkpoint.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from functools import partial

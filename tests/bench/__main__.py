@@ -12,8 +12,6 @@ Every round also measures Kombu's in-memory transport as a baseline. If its rate
 runs, the machine's speed has changed and the other results are not comparable.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """Helpers that time competing implementations alternately, so that noise affects them equally."""
 
-from __future__ import annotations
-
 import importlib
 import tempfile
 import time

@@ -4,8 +4,6 @@
 the entries, three times over. It then closes the store and compacts its file.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import time

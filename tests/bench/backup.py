@@ -6,8 +6,6 @@ The load consists of one client that publishes sequentially and times each confi
 publishes in batches.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Generated blocks of a Markdown page, each delimited by two marker comments."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

@@ -4,8 +4,6 @@ This file is copied out of the checkout, so that it can run with any version of 
 it reads a number of tasks per line, publishes them, and responds with the time when it finished.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

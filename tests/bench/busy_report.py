@@ -1,7 +1,5 @@
 """Calculates and formats the figures of `tests.bench.busy_worker`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from statistics import fmean, median

@@ -23,8 +23,6 @@ Workloads:
     opentelemetry  likewise; needs opentelemetry-sdk and opentelemetry-instrumentation-celery
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import select

@@ -5,8 +5,6 @@ caller.py URL         reads lines of "WORKLOAD COUNT" and prints, for each, a JS
 caller.py URL worker  runs the Celery worker for the task workloads
 """
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import json

@@ -7,8 +7,6 @@ Each line reports one cluster with default settings. "Per core" is the number of
 second of the busiest node, so it does not depend on other programs as much as the rate does.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

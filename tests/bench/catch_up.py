@@ -5,8 +5,6 @@ kills one, publishes the backlog (1 KiB messages, one queue) and restarts the no
 publishes sequentially to the same queue before, during and after the catch-up.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import tempfile

@@ -8,8 +8,6 @@ The operations match those of a real task with late acknowledgement and a stored
     worker         SettleMessages with the run's record, once the result is stored
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections import deque

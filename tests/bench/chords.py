@@ -7,8 +7,6 @@ chord and waits for its body. In a chord that fails, the last part raises an exc
 chord's header is revoked as soon as it has been sent.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -8,8 +8,6 @@ subscribes to a queue. The benchmark fails if a node drops or rejects a connecti
 session does not expire.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

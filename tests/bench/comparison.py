@@ -26,8 +26,6 @@ the rate at which a worker drains a full queue, and `delay().get()` is the media
 task at a time.
 """
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import shutil

@@ -9,8 +9,6 @@ logs in with a user name and password.
 On two cores, some runs with 2,000 clients stall, probably because each process then has 500.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import multiprocessing

@@ -1,7 +1,5 @@
 """Renders the reconnect storm block of the benchmarks page."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from tests.bench import blocks

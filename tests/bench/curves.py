@@ -3,8 +3,6 @@
 Each curve takes a `Target` and yields (size, measurement) pairs.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 

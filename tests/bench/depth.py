@@ -11,8 +11,6 @@ RssFile consists almost entirely of the store's mapped pages, which the kernel r
 pressure and the node releases beyond `mapped_bytes_max`.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import tempfile

@@ -5,8 +5,6 @@ other shards and serve publishers, and records each shard's longest gap between 
 is restarted before the next round.
 """
 
-from __future__ import annotations
-
 import itertools
 import statistics
 import threading

@@ -5,8 +5,6 @@ waits for each confirm. Both use the raw protocol, because the real client's win
 flooding.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Data model for the results of a broker comparison."""
 
-from __future__ import annotations
-
 import statistics
 from dataclasses import dataclass, field
 

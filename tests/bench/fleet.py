@@ -8,8 +8,6 @@ stops all of them at the same moment, and starts their successors with a new cod
 is missing from the statistics, the history or the metrics.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import re

@@ -4,8 +4,6 @@
 store with entries, deletes them in batches, and then writes more entries and chunks.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import statistics

@@ -6,8 +6,6 @@ Each case first stores one kind of data, and then sends chains until `delay()` f
 and on three nodes, with and without a restart of all nodes while they are full. Needs root.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import sys

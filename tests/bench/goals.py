@@ -1,7 +1,5 @@
 """Performance goals, and their evaluation against a comparison."""
 
-from __future__ import annotations
-
 import re
 import statistics
 from collections.abc import Iterable

@@ -6,8 +6,6 @@ A client acts as the workers by settling each message with a task record. There 
 and 30 workers. One task in 200 fails, and its record includes a traceback and the message.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import random

@@ -1,7 +1,5 @@
 """Counts a cluster's disk operations and the traffic between its nodes."""
 
-from __future__ import annotations
-
 import struct
 import subprocess
 from collections.abc import Iterable

@@ -7,8 +7,6 @@ finishes 50. With --before, a queue without keys is measured alternately in this
 that of an earlier version.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import subprocess

@@ -4,8 +4,6 @@ A connection is a non-blocking socket with a session, and sends one operation pe
 retries nor reconnects, so a rejection or a lost connection raises `LoadError`.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

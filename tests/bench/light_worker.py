@@ -5,8 +5,6 @@ consuming, events and control messages, and one for each pool process. It sends 
 task names and signatures, so the names first reach the broker in the records of finished runs.
 """
 
-from __future__ import annotations
-
 import json
 import time
 import uuid

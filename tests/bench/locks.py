@@ -11,8 +11,6 @@ Redis needs `redis-server` on the PATH and the `redis` package. It runs as one s
 `appendfsync always`, while RaftMQ fsyncs on a majority of three nodes. Rounds alternate.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

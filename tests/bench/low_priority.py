@@ -9,8 +9,6 @@ every 20 virtual milliseconds, so their CPU times are comparable.
 The savings are largest at high rates and without results.
 """
 
-from __future__ import annotations
-
 import argparse
 import socket
 import tempfile

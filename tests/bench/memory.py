@@ -12,8 +12,6 @@ and mapped file pages. To find the code that allocates objects, set PYTHONTRACEM
 two `traces-N` files in a node's directory.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import signal

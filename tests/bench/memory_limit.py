@@ -4,8 +4,6 @@ Each load runs on a new cluster until it is rejected or finished. Then all nodes
 consumer drains the queues. This needs root and the memory controller of cgroup 1 or 2.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Measures wall time and the CPU time of the clients, the nodes and all other processes."""
 
-from __future__ import annotations
-
 import os
 import statistics
 import time

@@ -4,8 +4,6 @@ A routing rule diverts packets to a TUN device, and a child process writes them 
 netem, this works on minimal kernels, but it costs some CPU time per packet.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import multiprocessing

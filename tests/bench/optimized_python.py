@@ -4,8 +4,6 @@ The process re-executes its command with another interpreter of the same version
 packages. Nodes and workers are started with `sys.executable`, so they use that interpreter too.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

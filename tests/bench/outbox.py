@@ -8,8 +8,6 @@ without tasks comes first, to show the latency that the outbox adds. PostgreSQL 
 the application has Celery's default settings and no workers.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import multiprocessing

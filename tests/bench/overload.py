@@ -10,8 +10,6 @@ large     publish latency on three nodes while another client streams 10 MiB mes
 flood     publish latency while another client publishes small messages as fast as it can
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import re

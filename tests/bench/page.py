@@ -1,7 +1,5 @@
 """Renders the broker comparison for the benchmarks page."""
 
-from __future__ import annotations
-
 import statistics
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Three queues on one node are measured alternately: one in a virtual host without
 has no calls of the paused task, and one whose backlog was paused after it had been published.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

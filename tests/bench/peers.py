@@ -1,7 +1,5 @@
 """Starts the brokers of a comparison locally and adds those named on the command line."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Small SVG charts with selectable text and colors that follow the light or dark theme."""
 
-from __future__ import annotations
-
 from html import escape
 from itertools import count, takewhile
 from math import log

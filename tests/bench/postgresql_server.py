@@ -1,7 +1,5 @@
 """Runs a temporary PostgreSQL primary with a synchronous standby, for Kombu's PGMQ transport."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shutil

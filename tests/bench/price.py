@@ -5,8 +5,6 @@ python -m tests.bench.price [--rounds 5] [--calls 1500]
 Most of the cost is per loop iteration and thread wakeup, so batching removes most of it.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

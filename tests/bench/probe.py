@@ -1,7 +1,5 @@
 """Measures the latency that an application sees while a benchmark loads the cluster."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

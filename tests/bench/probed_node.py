@@ -4,8 +4,6 @@ SIGUSR1   writes a `Reading` and, with PYTHONTRACEMALLOC=1, a snapshot file `tra
 SIGUSR2   collects garbage and writes the number of cyclic objects freed, by class
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

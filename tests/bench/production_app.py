@@ -5,8 +5,6 @@ version of RaftMQ. As a script, it reads one JSON line per load: for each thread
 seconds at which to call `delay()`. It responds with a [start, duration] pair for each call.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

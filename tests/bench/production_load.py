@@ -16,8 +16,6 @@ With --other, each selected RaftMQ cluster also runs with the nodes, workers and
 another checkout.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

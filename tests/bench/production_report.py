@@ -1,7 +1,5 @@
 """Renders the steady-load benchmark as tables."""
 
-from __future__ import annotations
-
 import statistics
 
 from tests.bench import blocks, plots

@@ -4,8 +4,6 @@ If py-spy is on the PATH, it samples the unmodified nodes. Otherwise they run un
 exaggerates the cost of small functions, so compare percentages rather than totals.
 """
 
-from __future__ import annotations
-
 import collections
 import io
 import pstats

@@ -1,7 +1,5 @@
 """Runs a benchmark cluster and prints the nodes' logs only on failure."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stdout

@@ -1,7 +1,5 @@
 """Runs a temporary RabbitMQ cluster for comparison, if RabbitMQ is installed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -4,8 +4,6 @@ One of three nodes is down while Celery tasks are queued. It catches up, then lo
 directory, and is finally rebuilt on request while it runs. Times include the start of the process.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import threading

@@ -1,7 +1,5 @@
 """Runs a temporary Redis server for comparison, if Redis is installed."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Benchmark output: the summary table and one JSON line per measurement."""
 
-from __future__ import annotations
-
 import json
 import statistics
 from collections.abc import Iterable

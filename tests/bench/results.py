@@ -8,8 +8,6 @@ nodes; Redis runs once without fsync and once with `appendfsync always`. Redis i
 load on the machine affects all systems equally.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import subprocess

@@ -1,7 +1,5 @@
 """The Celery application whose round trips `tests.bench.results` measures."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

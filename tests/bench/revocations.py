@@ -15,8 +15,6 @@ Cases:
     chain     nothing is revoked, but the first step of a chain fails
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -4,8 +4,6 @@ This file is copied out of the checkout, so that it can run with any version of 
 it reads a case and a number of tasks per line, and responds to that and the next line with a time.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sys

@@ -8,8 +8,6 @@ CPU time per second, longest tick, largest frame, and the cost of its status rep
 and garbage collection are not included. A node that needs more than 100% of a core falls behind.
 """
 
-from __future__ import annotations
-
 import argparse
 import cProfile
 import gc

@@ -8,8 +8,6 @@ consumers. Finally, it fills another queue with `--waiting` ready messages and a
 in a month, prints the nodes' memory usage, and measures punctuality again.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import tempfile

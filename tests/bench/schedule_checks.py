@@ -4,8 +4,6 @@ One node leads all shards and runs the checks. Its history is filled to the size
 records, of which one in 200 is a failure. The runs of the entries are spread over all of it.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import os

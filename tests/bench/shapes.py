@@ -13,8 +13,6 @@ One client and one prefork worker with two processes run each workload, without 
 A backlog is queued while both processes are occupied, and only its draining is timed.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

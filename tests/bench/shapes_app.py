@@ -4,8 +4,6 @@ This file is copied out of the checkout, so that it can run with any version of 
 it reads a shape's name per line, runs that shape's next phase, and responds with the seconds taken.
 """
 
-from __future__ import annotations
-
 import fcntl
 import gc
 import os

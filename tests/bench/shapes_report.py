@@ -1,7 +1,5 @@
 """Formats the figures of `tests.bench.shapes`, and writes them into the documentation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from statistics import fmean, median

@@ -7,8 +7,6 @@ the slow node and publishes to a queue that another node leads. Simulating the s
 C compiler.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import tempfile

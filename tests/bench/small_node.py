@@ -3,8 +3,6 @@
 This module lowers the limits that have no setting.
 """
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -4,8 +4,6 @@ Every task, result, lock, cache key, temporary client and temporary queue has a 
 leak accumulates. Only the task history is expected to grow.
 """
 
-from __future__ import annotations
-
 import shutil
 import uuid
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ task is a Celery message that is published, delivered, and acknowledged with the
 with or without a stored result. A full index is also measured in isolation.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import tempfile

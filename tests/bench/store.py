@@ -6,8 +6,6 @@ the samples of all rounds are pooled. `--writers 3` runs three concurrent proces
 directories, like three nodes on one machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

@@ -9,8 +9,6 @@ entries due at the same instant while it requests 10 manual runs a second, and f
 observed, so the time until its task is delivered is an upper bound for applying an edit.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -5,8 +5,6 @@ The queued tasks are spread over three queues, 20 names and 100 fairness keys. I
 tasks are scheduled, one in ten of them a retry, and 1,000 are in flight.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

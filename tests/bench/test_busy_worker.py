@@ -1,7 +1,5 @@
 """Tests for the figures and the options of the busy-worker benchmark."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.bench.busy_report import Drain, Run, drain_of, summary

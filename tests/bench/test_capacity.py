@@ -1,7 +1,5 @@
 """Checks that the load generator completes its tasks and notices a lost result."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

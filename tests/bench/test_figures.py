@@ -1,7 +1,5 @@
 """Tests for the benchmarks' calculations, since a wrong result would look plausible."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """Tests for the output of `make bench-report`, using simple synthetic measurements."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from xml.etree import ElementTree

@@ -1,7 +1,5 @@
 """Tests for the arrivals and the options of the steady-load benchmark."""
 
-from __future__ import annotations
-
 import itertools
 import statistics
 from pathlib import Path

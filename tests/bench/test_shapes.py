@@ -1,7 +1,5 @@
 """Tests for the counters, the tables and the options of the benchmark of common workloads."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

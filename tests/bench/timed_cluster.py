@@ -1,7 +1,5 @@
 """A cluster of the nodes in `timed_node.py`."""
 
-from __future__ import annotations
-
 from tests.support.cluster import Cluster, ClusterNode
 
 

@@ -3,8 +3,6 @@
 It measures the CPU time of the loop's thread, so disk waits and other programs do not count.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

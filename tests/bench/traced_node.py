@@ -1,7 +1,5 @@
 """Variant of `raftmq node` that records each wakeup, and writes them to a file when it stops."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

@@ -10,8 +10,6 @@ rounds of a few tenths of a second and are compared round by round, so that othe
 machine affects both equally.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

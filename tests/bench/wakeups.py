@@ -6,8 +6,6 @@ The load is that of `production_load.py`. The CPU time is that of the event loop
 it includes background work, but not the kernel's cost of waking a process.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

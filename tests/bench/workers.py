@@ -8,8 +8,6 @@ result to be stored. The three nodes and the publisher always run this code. The
 and are compared round by round, so that other load on the machine affects both equally.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -5,8 +5,6 @@ whichever comes first, and returns a `Sample`. All threads and processes connect
 starts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import multiprocessing

@@ -4,8 +4,6 @@
 writes in the event loop and the other in a thread. Simulating slow disks requires a C compiler.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import tempfile

@@ -1,7 +1,5 @@
 """A `three_nodes.py` cluster whose clients authenticate against real password hashes."""
 
-from __future__ import annotations
-
 from broker import protocol as p
 from broker.core.sessions.logins import ClientAuth, Origin
 from broker.security.credentials import hash_password, verify_password

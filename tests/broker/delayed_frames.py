@@ -7,8 +7,6 @@ Example:
     way.arrive()
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from broker import protocol as p

@@ -8,8 +8,6 @@ Example:
     ann.news                           notifications that the client has received
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import copy
 from typing import Any

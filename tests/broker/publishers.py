@@ -1,7 +1,5 @@
 """Clients that publish to an in-process cluster."""
 
-from __future__ import annotations
-
 from broker import protocol as p
 from tests.broker.core.cluster.slow_disks import TICKS_PER_S
 from tests.broker.three_nodes import NODES, ThreeNodes, hello

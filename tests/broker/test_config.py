@@ -1,7 +1,5 @@
 """Tests for `Config`, which rejects an invalid setting by its command-line name."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import FrozenInstanceError
 from pathlib import Path

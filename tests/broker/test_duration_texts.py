@@ -1,7 +1,5 @@
 """Tests for the formats of ages, measured times and configured times."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.wire.status import age_text, duration_text, period_text

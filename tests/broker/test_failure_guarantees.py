@@ -1,7 +1,5 @@
 """Tests for the failure, failure detection and clock tables on the guarantees page."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

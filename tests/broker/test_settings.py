@@ -1,7 +1,5 @@
 """Tests that every setting in `.env` or the environment is either applied or reported."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that all parsers of durations, sizes, rates and booleans accept common spellings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from fractions import Fraction
 

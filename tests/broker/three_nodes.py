@@ -8,8 +8,6 @@ Frames are delivered immediately and in order. A node whose engine raises a fata
 and the error is stored in `ended`. Writes take no time, except on the nodes listed in `write_ms`.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection, Sequence
 from typing import TypeVar

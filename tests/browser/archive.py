@@ -1,7 +1,5 @@
 """A fixture that has run `archive_app`, so that every page has realistic data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ It has 150 long task names, many with the same ending, 40 queues, and errors of 
 An upload starts a tree of 60 tasks that send each other, one of which fails.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Any

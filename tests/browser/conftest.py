@@ -4,8 +4,6 @@ A test fails if the dashboard logs a console error or sends a request to a host 
 nodes.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Navigates and inspects the dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

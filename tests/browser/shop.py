@@ -1,7 +1,5 @@
 """A helper that starts `shop_app` workers, sends tasks and waits for their final states."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The Celery application for the browser tests: a shop whose payment task can fail."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that no page or command reports health to any role while a node is down."""
 
-from __future__ import annotations
-
 import json
 import re
 

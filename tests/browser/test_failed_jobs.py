@@ -1,7 +1,5 @@
 """Browser tests for the way from a notification to a repaired job, and for a dead scheduler."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Tests for the dashboard during node failures and with thousands of queues."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Tests that a row of merged failure causes offers only actions that select the right runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the dashboard explains a broken deploy in at most three clicks per question."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests that the dashboard warns if the history no longer covers the selected time range."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.client import Client

@@ -1,7 +1,5 @@
 """Tests for finding, inspecting and terminating a hung task in the dashboard."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster import Cluster

@@ -1,7 +1,5 @@
 """Tests for the fairness keys tab of a queue's page."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.client import Client

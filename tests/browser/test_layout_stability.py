@@ -1,7 +1,5 @@
 """Tests for the dashboard's layout stability, charts and formatting."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from itertools import count

@@ -1,7 +1,5 @@
 """Tests that the dashboard names lost tasks, and retries or dismisses them."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for muting and unmuting warnings in the dashboard."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

@@ -1,7 +1,5 @@
 """Tests for common dashboard actions, in a real browser against three real nodes."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for the charts of the queue history."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Browser tests with the long names, long errors and large workflows of a real application."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Browser tests for a real application's data on a narrow screen."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.browser.archive import Archive, archive

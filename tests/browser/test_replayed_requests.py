@@ -1,7 +1,5 @@
 """Checks that the size benchmark replays the requests that the dashboard really sends."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

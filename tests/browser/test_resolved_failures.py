@@ -1,7 +1,5 @@
 """Tests that the overview follows an incident to its end: retries, crash loops and warnings."""
 
-from __future__ import annotations
-
 import re
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Tests that the retry dialogs name errbacks and next steps, and that lists show progress."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Browser tests for the stored entries on the schedule page."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the documentation site that `make site` has built."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import partial

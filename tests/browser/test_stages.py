@@ -1,7 +1,5 @@
 """Browser tests for the picture of a workflow."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the layout of the task list's filters."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.browser.conftest import Open

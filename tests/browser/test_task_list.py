@@ -1,7 +1,5 @@
 """Tests for the tabs, filters and actions of the dashboard's task list."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for pausing and resuming a task name in the dashboard."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.browser.shop import Shop

@@ -1,7 +1,5 @@
 """Tests for retrying and revoking tasks from the task list, and for wrapping their names."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.client import Content

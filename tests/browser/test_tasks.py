@@ -1,7 +1,5 @@
 """Tests that count the clicks needed to inspect and retry failed tasks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the tenants page and the actions on a fairness key."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Browser tests for task timelines, stuck chords and the schedule page."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for names that a browser would interpret: dot segments and bidirectional controls."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the dashboard with security enabled, where buttons depend on the user's role."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

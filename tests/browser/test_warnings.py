@@ -1,7 +1,5 @@
 """Tests that the overview stays readable when it has many warnings."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.client import Client

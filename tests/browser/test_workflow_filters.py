@@ -1,7 +1,5 @@
 """Browser test for the filters of the list of workflows."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.browser.conftest import Open

@@ -1,7 +1,5 @@
 """Browser tests for the list of open workflows, and for the steps that follow a failed task."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

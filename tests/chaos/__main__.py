@@ -1,7 +1,5 @@
 """Run a chaos test of locks, caches, tasks or workflows. Exit with code 1 on a violation."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

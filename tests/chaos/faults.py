@@ -7,8 +7,6 @@
 Client and node faults alternate, so that clients are suspended while leaders change.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -3,8 +3,6 @@
 Every accepted task must run exactly once, a rejected one never, and no errback may run.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

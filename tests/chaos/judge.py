@@ -1,7 +1,5 @@
 """Builds one lock history from the process logs and the register's writes."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Iterator
 from pathlib import Path

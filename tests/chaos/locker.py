@@ -6,8 +6,6 @@ releases. At the end of the run it waits for its pending requests, and the proce
 0.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

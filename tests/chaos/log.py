@@ -6,8 +6,6 @@ lease clock in ms, session, whether it was sent, frame).
 The log survives if the process is killed. An incomplete final record is ignored.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import threading

@@ -1,7 +1,5 @@
 """Starts client processes from configuration files and replaces killed ones."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

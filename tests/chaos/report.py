@@ -1,7 +1,5 @@
 """The human-readable report of a lock chaos run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ read LOCK TOKEN            -> the number
 write LOCK TOKEN NUMBER    -> taken | refused
 """
 
-from __future__ import annotations
-
 import socket
 import socketserver
 import threading

@@ -1,7 +1,5 @@
 """Runs a cluster and lock clients under faults, then checks the recorded history."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A small, separate file system for a node's data, which tests can fill."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

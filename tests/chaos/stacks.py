@@ -1,7 +1,5 @@
 """Diagnoses a hung process: its state, thread stacks and pending calls."""
 
-from __future__ import annotations
-
 import faulthandler
 import signal
 import sys

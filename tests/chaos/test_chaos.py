@@ -1,7 +1,5 @@
 """Short chaos runs. `make chaos-locks` and `make chaos-tasks` run longer, larger ones."""
 
-from __future__ import annotations
-
 from itertools import count
 from pathlib import Path
 

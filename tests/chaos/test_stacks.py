@@ -1,7 +1,5 @@
 """Tests that the violation for a hung process shows where and why it hangs."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """A Celery application with the long names, long errors and task trees of a real one."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks of the warning about regular backups."""
 
-from __future__ import annotations
-
 import json
 
 from click.testing import CliRunner

@@ -1,7 +1,5 @@
 """A steady Celery load that checks at its end that no call failed and nothing was lost."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Cluster fixtures: one per test for destructive tests, or one shared per module."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

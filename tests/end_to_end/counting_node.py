@@ -1,7 +1,5 @@
 """`raftmq node` that prints its threads and the number of engines in its memory on SIGUSR1."""
 
-from __future__ import annotations
-
 import gc
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Fills, damages, inspects and restores the data directories of real nodes."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -6,8 +6,6 @@ They run in a network namespace in which connections to `REMOTE` come from `SOUR
 `SOURCE` come from the node's own address, as they would through a proxy on its machine.
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 import subprocess

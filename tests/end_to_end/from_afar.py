@@ -7,8 +7,6 @@ connections appear to come from another machine. It prints the client's tracebac
 and the node's log.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Sends requests to the HTTP API of real nodes."""
 
-from __future__ import annotations
-
 import json
 import urllib.error
 import urllib.request

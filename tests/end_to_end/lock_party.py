@@ -8,8 +8,6 @@
 If a call raises an exception in the process, the test gets `Failed` with the name of its type.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import queue

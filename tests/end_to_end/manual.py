@@ -1,7 +1,5 @@
 """Extracts the programs from a page of the manual."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Changes and inspects the members of a real cluster."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

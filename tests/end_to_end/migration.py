@@ -1,7 +1,5 @@
 """Helpers for running the steps of docs/guides/migrating.md against local servers."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

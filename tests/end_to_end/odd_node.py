@@ -4,8 +4,6 @@ It stands in for anything that can make a replica diverge, such as corrupted mem
 affects only one node.
 """
 
-from __future__ import annotations
-
 import broker.core.shard.opening
 from broker.cli import main
 from broker.core.shard.machine import ShardMachine

@@ -1,7 +1,5 @@
 """Publishes tasks to a real cluster, and runs an operator's commands on them."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import uuid

@@ -1,7 +1,5 @@
 """Helpers that query a cluster through the CLI, the HTTP API and its metrics."""
 
-from __future__ import annotations
-
 import json
 import urllib.error
 import urllib.request

@@ -3,8 +3,6 @@
 It shares no code with the real client, so tests see exactly what the node sends.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from types import TracebackType

@@ -1,7 +1,5 @@
 """Disk faults that make a real node rebuild itself, and the wait for its recovery."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Changes the replication factor of a real cluster, and checks what it then tolerates."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from broker.wire.status import ClusterStatus, decode_cluster

@@ -7,8 +7,6 @@ from stdin and prints the seconds until all clients have moved to other nodes. O
 clients, because that many real ones would starve the nodes of CPU.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """A Celery application with default settings, whose tasks spread their argument everywhere."""
 
-from __future__ import annotations
-
 import os
 import time
 from functools import partial

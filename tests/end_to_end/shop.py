@@ -1,7 +1,5 @@
 """A cluster with a worker for `shop_app`, whose tasks fill the history."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Tasks record their work in a tally file, which tests compare with what the cluster reports.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

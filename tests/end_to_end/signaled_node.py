@@ -1,7 +1,5 @@
 """`raftmq node` that sends itself SIGHUP and SIGTERM before the step named in `SIGNAL_AT`."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -1,7 +1,5 @@
 """Nodes whose disk stalls on demand: the process stays alive, but its commits block."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Publishes tasks and records runs for several fairness keys."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker.client import Client, Content, TaskFilter

@@ -1,7 +1,5 @@
 """Runs a program in a pseudoterminal and types into it."""
 
-from __future__ import annotations
-
 import os
 import select
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that every command accepts any address of a running cluster."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

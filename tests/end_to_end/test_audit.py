@@ -1,7 +1,5 @@
 """Tests that a node whose state has diverged stops while the other nodes continue."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a node's audit log records changes, including over HTTP, across restarts."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from base64 import b64encode

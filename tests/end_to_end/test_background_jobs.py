@@ -1,7 +1,5 @@
 """Tests of real nodes whose background work raises an unexpected error."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster import Cluster

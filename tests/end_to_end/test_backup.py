@@ -1,7 +1,5 @@
 """Tests for backup under load and `kill -9`, restore, and recovery from a lost quorum."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of scheduled backups into a directory, with real nodes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

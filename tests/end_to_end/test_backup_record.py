@@ -1,7 +1,5 @@
 """Tests of the record of backups and its warning, with real nodes."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for caches on real nodes, with clients that are killed, suspended or forked."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests for checkpoints, log truncation and sweeps on real nodes with small limits."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for the CLI with real processes: invalid settings, `raftmq dev` and status."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests real nodes beside clones of their disks, and nodes that change their addresses."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from contextlib import ExitStack

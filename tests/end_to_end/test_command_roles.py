@@ -1,7 +1,5 @@
 """Tests that each command needs the same role as its HTTP route."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

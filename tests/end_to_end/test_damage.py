@@ -1,7 +1,5 @@
 """Tests that a node detects a corrupted data file, reports it and never serves the data."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for dead letters, scheduled messages and queue expiry while nodes are killed."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests for importing, exporting and reimporting RabbitMQ definitions."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

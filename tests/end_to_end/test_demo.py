@@ -1,7 +1,5 @@
 """Tests that the output and exit code of `raftmq demo` are accurate."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that a client's session info is visible on every node until the session ends."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

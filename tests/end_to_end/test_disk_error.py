@@ -5,8 +5,6 @@ journal fail with EIO. A retry would succeed and hide the loss of the data from 
 the node must not retry.
 """
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

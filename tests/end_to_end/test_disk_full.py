@@ -1,7 +1,5 @@
 """Real nodes on small file systems: they reject new messages, report why, and recover."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

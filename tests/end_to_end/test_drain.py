@@ -1,7 +1,5 @@
 """Tests that `raftmq cluster drain` moves clients and their exclusive queues."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for `raftmq node compact --erase-deleted` on the data directories of real nodes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of `raftmq task erase` with real nodes and workers."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import urllib.request

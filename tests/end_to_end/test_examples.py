@@ -1,7 +1,5 @@
 """Runs every example on a real cluster, following the example's own instructions."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

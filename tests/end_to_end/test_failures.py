@@ -1,7 +1,5 @@
 """Tests for what applications observe while nodes crash, stop and restart."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The projects in the Django, FastAPI, Flask and outbox guides work as written, with a worker."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

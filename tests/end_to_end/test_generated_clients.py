@@ -4,8 +4,6 @@ The generators are installed with pip and npm. The programs that use the generat
 `generated/`.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Tests for bootstrapping a cluster and growing it from one node to three."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that SIGHUP stops a node only if its terminal has closed."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests for the task history through the CLI and HTTP, with three nodes and workers."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests that commands and routes retry old failures, and report what the history has lost."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.client import run_again

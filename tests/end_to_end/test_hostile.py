@@ -1,7 +1,5 @@
 """Tests that a node counts malformed frames and keeps serving other clients."""
 
-from __future__ import annotations
-
 import random
 import socket
 import time

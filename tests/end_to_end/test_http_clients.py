@@ -1,7 +1,5 @@
 """Tests for non-Python clients that use queues, tasks, locks and caches over HTTP."""
 
-from __future__ import annotations
-
 import socket
 import time
 import uuid

@@ -1,7 +1,5 @@
 """Tests for messages and locks held over HTTP while an admin changes users."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of how operators find a hung task, read its stack and terminate it, with real workers."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

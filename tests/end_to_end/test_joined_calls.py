@@ -1,7 +1,5 @@
 """Tests that operator commands include the calls that have joined a waiting unique task."""
 
-from __future__ import annotations
-
 import json
 import uuid
 

@@ -1,7 +1,5 @@
 """Tests for inspecting and configuring fairness keys by CLI, HTTP and metrics."""
 
-from __future__ import annotations
-
 import json
 import urllib.error
 import urllib.request

@@ -1,7 +1,5 @@
 """Tests for how queue settings apply to messages whose consumers are killed."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

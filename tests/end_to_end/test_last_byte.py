@@ -1,7 +1,5 @@
 """Tests that a node survives a disk on which another program has taken the last byte."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

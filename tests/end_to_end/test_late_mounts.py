@@ -1,7 +1,5 @@
 """Tests for real nodes that start before their volumes are mounted."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that a synchronous client moves to its queue's leader and keeps its deliveries."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.client import Client, Delivery

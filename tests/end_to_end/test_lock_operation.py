@@ -1,7 +1,5 @@
 """Tests for inspecting, breaking and monitoring locks by CLI, HTTP and metrics."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Tests for locks on real nodes, with holders that are killed, suspended or forked."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that failed tasks can be retried even if their IDs are too long for the history."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.client import TaskFilter, run_again

@@ -1,7 +1,5 @@
 """Tests that a worker keeps a long-running task through network and node failures."""
 
-from __future__ import annotations
-
 import time
 from itertools import pairwise
 from pathlib import Path

@@ -4,8 +4,6 @@ Sample addresses are replaced with those of the cluster. `GIVEN` defines the nam
 assume.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

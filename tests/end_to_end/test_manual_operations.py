@@ -1,7 +1,5 @@
 """Tests for manual CLI operations: publish, get, send a task and manage sessions."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

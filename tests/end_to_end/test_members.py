@@ -1,7 +1,5 @@
 """Tests for adding and removing nodes of a running cluster under load."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 A node rarely runs the garbage collector, so it must not create reference cycles either.
 """
 
-from __future__ import annotations
-
 import platform
 import socket
 from collections.abc import Callable, Iterator

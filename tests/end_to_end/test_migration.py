@@ -4,8 +4,6 @@ The commands and the script are taken from the guide, with the addresses of serv
 starts. A worker on the other broker then runs the tasks.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import textwrap

@@ -1,7 +1,5 @@
 """Tests of muting warnings with commands and over HTTP, on real nodes."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

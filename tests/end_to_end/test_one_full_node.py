@@ -1,7 +1,5 @@
 """Tests that one node without space does not affect a Celery load, and recovers by itself."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ It generates both valid and invalid requests. The node must respond to each as d
 invalid ones and never return a server error.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

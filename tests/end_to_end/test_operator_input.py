@@ -1,7 +1,5 @@
 """Tests that operator input takes effect on a real node and is recorded in the audit log."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

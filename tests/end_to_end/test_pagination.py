@@ -1,7 +1,5 @@
 """Tests for HTTP pagination: passing `next` as `after` returns the following page."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from urllib.parse import urlencode

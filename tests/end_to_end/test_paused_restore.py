@@ -1,7 +1,5 @@
 """Follows the manual's steps for a paused restore, with real nodes and a Celery worker."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for policies, headers exchanges and alternate exchanges on a real cluster."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that shadowed policies are reported when they are set and by `raftmq doctor`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

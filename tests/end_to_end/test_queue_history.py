@@ -1,7 +1,5 @@
 """Tests for the queue history of a real node, by CLI and HTTP."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

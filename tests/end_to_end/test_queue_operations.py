@@ -1,7 +1,5 @@
 """Tests for browsing queues and managing their messages through the CLI and HTTP."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests for `raftmq node rebuild` on real nodes."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

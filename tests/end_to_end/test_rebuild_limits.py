@@ -1,7 +1,5 @@
 """Tests for the cases in which real nodes must not rebuild themselves."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for what a node must and must not carry over when it restarts within its process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a cluster under Celery load returns to three copies after faults of single disks."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 

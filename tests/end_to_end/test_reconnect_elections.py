@@ -1,7 +1,5 @@
 """Tests a reconnect storm of 500 authenticated TLS clients after their node is killed."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

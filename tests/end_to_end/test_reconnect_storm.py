@@ -1,7 +1,5 @@
 """Tests the reconnect storm after a node with many real clients is killed."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.bench.crowd import measure

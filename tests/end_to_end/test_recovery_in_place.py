@@ -1,7 +1,5 @@
 """Tests for `raftmq node recover --in-place` on real nodes."""
 
-from __future__ import annotations
-
 import resource
 import shutil
 import socket

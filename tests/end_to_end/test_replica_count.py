@@ -1,7 +1,5 @@
 """Tests that more nodes make a real cluster tolerate more failures, under Celery load."""
 
-from __future__ import annotations
-
 import json
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for replica placement under load, by rebalancing and across zones."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ While nodes are killed, no result may be lost, each chord must have one claimant
 watchers must receive every update.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

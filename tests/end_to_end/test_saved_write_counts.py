@@ -1,7 +1,5 @@
 """Tests that a snapshot of a busy node has recent write counts of its peers."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

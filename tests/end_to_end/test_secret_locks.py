@@ -1,7 +1,5 @@
 """Tests that locks with secret names are hidden, and still exclude older clients."""
 
-from __future__ import annotations
-
 import json
 import traceback
 from concurrent.futures import ThreadPoolExecutor

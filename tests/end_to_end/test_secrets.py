@@ -6,8 +6,6 @@ which is a name. Other virtual hosts, anonymous requests, the webhook and the lo
 Routes, commands and operations come from the product's own tables, so new ones are searched too.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that secured nodes authenticate each other and withstand unauthenticated peers."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The steps in docs/reference/installation.md, run as written, secure a new cluster."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of clients that get nothing but a URL with the nodes, the login and the CA."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

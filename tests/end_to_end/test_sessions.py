@@ -1,7 +1,5 @@
 """Tests that in-flight messages survive node failures and are requeued at session end."""
 
-from __future__ import annotations
-
 import ctypes
 import signal
 import subprocess

@@ -4,8 +4,6 @@ Sessions, in-memory queues, bindings and limits are stored in shard 0. The node 
 the changes to them while it is down, and then has to serve all clients.
 """
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

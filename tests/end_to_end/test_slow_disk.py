@@ -1,7 +1,5 @@
 """Tests that a slow disk is reported and that other nodes take over its node's work."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that a consumer that stops reading does not affect other clients."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for nodes that catch up by snapshot because the log was compacted meanwhile."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

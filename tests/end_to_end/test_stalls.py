@@ -4,8 +4,6 @@ stalls --- election timeout ---> a new leader takes over, confirms resume, clien
        --- resumes ------------> becomes a follower; sends no stale confirm or response
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable, Iterator

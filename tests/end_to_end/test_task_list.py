@@ -1,7 +1,5 @@
 """Tests for the task list on a real node: its states, counts, filters, paging and interfaces."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import time

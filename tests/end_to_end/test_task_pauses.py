@@ -1,7 +1,5 @@
 """Tests of how operators pause tasks, and of what they see of paused and declined tasks."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 

@@ -1,7 +1,5 @@
 """Tests that all interfaces agree on a task's status. The browser tests cover the dashboard."""
 
-from __future__ import annotations
-
 import json
 import sys
 

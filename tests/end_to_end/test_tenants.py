@@ -1,7 +1,5 @@
 """Tests of `raftmq key stats` and of purging a fairness key, by CLI and HTTP."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterator

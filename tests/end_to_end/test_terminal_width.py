@@ -1,7 +1,5 @@
 """Tests that the read commands are usable in a terminal with the data of a real application."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

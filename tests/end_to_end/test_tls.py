@@ -1,7 +1,5 @@
 """Tests for clients, workers and commands that use TLS alongside plaintext clients."""
 
-from __future__ import annotations
-
 import os
 import signal
 import ssl

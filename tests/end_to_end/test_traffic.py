@@ -1,7 +1,5 @@
 """Tests for normal traffic on a healthy cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ The application is the guide's code block. Each worker consumes from one broker,
 worker that ran a task shows which broker carried it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

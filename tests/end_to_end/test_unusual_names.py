@@ -1,7 +1,5 @@
 """Tests that names are escaped so that terminals and HTTP clients do not interpret them."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tests for logins: the user commands and the errors that rejected clients get."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

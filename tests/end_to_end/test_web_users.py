@@ -1,7 +1,5 @@
 """Tests for what each role may see and do through the HTTP API of a secured cluster."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

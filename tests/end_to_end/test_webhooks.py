@@ -1,7 +1,5 @@
 """Tests of the webhook and the heartbeat URL with real nodes and a local receiver."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 

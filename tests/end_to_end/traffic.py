@@ -1,7 +1,5 @@
 """Publishes and receives numbered messages through Kombu, to detect loss or duplicates."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tasks for the tests of awaitable results."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -1,7 +1,5 @@
 """Additional test tasks that record their delivery details, block or retry."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

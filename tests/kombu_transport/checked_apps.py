@@ -1,7 +1,5 @@
 """Applications for the tests of `celery raftmq check`."""
 
-from __future__ import annotations
-
 from celery import Celery
 
 RAFTMQ, REDIS, AMQP = "raftmq://127.0.0.1:1//", "redis://127.0.0.1:1/0", "amqp://127.0.0.1:1//"

@@ -4,8 +4,6 @@ Clusters are module-scoped. A session-scoped cluster would keep running during a
 costing a tenth of a core in each test process.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable, Iterator
 

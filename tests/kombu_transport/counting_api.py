@@ -1,7 +1,5 @@
 """A local HTTP API that records request times, and helpers to measure request rates."""
 
-from __future__ import annotations
-
 import threading
 import time
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """Celery application for the fairness key tests, with Celery's default settings."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """Messages that are encoded and delivered without a broker."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker.client import Delivery

@@ -1,7 +1,5 @@
 """Helpers that run `celery inspect` and `celery control` in process against a test worker."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from pathlib import Path

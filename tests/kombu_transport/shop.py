@@ -1,7 +1,5 @@
 """An application and a worker for the tests of timelines."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Celery application for the timeline tests, with workflows that stall or fail."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A subprocess that tests control through lines on its standard input and output."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

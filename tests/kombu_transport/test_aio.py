@@ -1,7 +1,5 @@
 """Tests of `send` and awaitable results, with real nodes and a real worker."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests that the Celery integration's background jobs continue after an unexpected error."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

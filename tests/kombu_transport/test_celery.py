@@ -1,7 +1,5 @@
 """Tests of Celery's worker pools, remote control and events on real nodes."""
 
-from __future__ import annotations
-
 import threading
 import uuid
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of every `celery control` command and its effect."""
 
-from __future__ import annotations
-
 import threading
 import time
 import uuid

@@ -1,7 +1,5 @@
 """Tests of every `celery inspect` command against a busy worker."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable, Iterator
 from typing import Any

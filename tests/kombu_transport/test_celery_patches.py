@@ -1,7 +1,5 @@
 """Tests that Celery is patched before first use, regardless of import order."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

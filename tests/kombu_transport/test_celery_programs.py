@@ -1,7 +1,5 @@
 """Tests of `celery events`, `celery amqp`, `celery beat`, Flower and rpc:// results."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

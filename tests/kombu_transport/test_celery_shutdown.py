@@ -1,7 +1,5 @@
 """Tests of what happens to in-flight messages in a warm, soft and cold worker shutdown."""
 
-from __future__ import annotations
-
 import signal
 import uuid
 from collections.abc import Iterator

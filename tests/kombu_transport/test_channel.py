@@ -1,7 +1,5 @@
 """Tests of channel operations on a real node: declare, publish, consume and acknowledge."""
 
-from __future__ import annotations
-
 import socket
 import uuid
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests of `celery raftmq check`, and of the warnings that workers and clients log."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

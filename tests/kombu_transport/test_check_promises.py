@@ -1,7 +1,5 @@
 """Tests that the settings that `celery raftmq check` prints give each promise."""
 
-from __future__ import annotations
-
 import copy
 import time
 

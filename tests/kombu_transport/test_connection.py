@@ -1,7 +1,5 @@
 """Tests of connections to real nodes: lifecycle, event loop, forks, threads and greenlets."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

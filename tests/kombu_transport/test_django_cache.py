@@ -3,8 +3,6 @@
 Django's own backend test class runs in `tests.third_party.libraries`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

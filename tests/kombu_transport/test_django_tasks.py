@@ -3,8 +3,6 @@
 The project's checks run in a subprocess, because Django can be configured only once per process.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib.util import find_spec

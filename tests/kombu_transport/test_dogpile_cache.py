@@ -1,7 +1,5 @@
 """Tests of the dogpile.cache backend: dogpile's own suites, and regions in two processes."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

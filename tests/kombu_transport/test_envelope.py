@@ -1,7 +1,5 @@
 """Tests of the envelope options derived from Kombu's properties and Celery's headers."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from datetime import datetime, timedelta, timezone

@@ -1,7 +1,5 @@
 """Tests of the translation of broker errors into Kombu errors."""
 
-from __future__ import annotations
-
 import amqp.exceptions as amqp
 import pytest
 from kombu.exceptions import OperationalError

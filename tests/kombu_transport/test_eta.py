@@ -1,7 +1,5 @@
 """Tests of ETA tasks scheduled in the broker, and of revoking queued tasks."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that a Kombu client survives a node failure and receives every message once."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

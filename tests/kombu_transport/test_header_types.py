@@ -1,7 +1,5 @@
 """Tests that headers and stamps arrive with the types that they have on Redis."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta, timezone

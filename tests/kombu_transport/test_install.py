@@ -1,7 +1,5 @@
 """Tests that every patch is listed, and that an application gets only those it needs."""
 
-from __future__ import annotations
-
 import functools
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that `FEATURES` is complete, and that a missing target affects only its own features."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests that applications on one cluster, or in one process, do not get each other's tasks."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests of fairness keys with real workers: scheduling, rate limits, holds and inheritance."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

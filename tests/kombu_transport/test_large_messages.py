@@ -1,7 +1,5 @@
 """Tests of operations on messages that are selected by ID and do not fit on one page."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

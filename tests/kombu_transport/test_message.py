@@ -1,7 +1,5 @@
 """Tests of the conversion of messages to and from Kombu's format."""
 
-from __future__ import annotations
-
 import pickle
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Tests of transport option parsing, warnings and errors."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

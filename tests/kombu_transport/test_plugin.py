@@ -1,7 +1,5 @@
 """Tests of the `celery raftmq` commands and worker status reports, with real workers."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of the tables that `celery raftmq` prints."""
 
-from __future__ import annotations
-
 import os
 import sys
 

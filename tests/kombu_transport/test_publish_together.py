@@ -1,7 +1,5 @@
 """Tests that the tasks of one block or web request are confirmed as a batch."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests that the transport registers itself with Kombu automatically."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Precedence between `safe_defaults` and the settings of an application."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

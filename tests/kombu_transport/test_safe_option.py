@@ -1,7 +1,5 @@
 """Tests of `safe_defaults=1` in a broker URL."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests of AMQP exchange, queue and message semantics through Kombu."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable
 from datetime import datetime, timedelta, timezone

@@ -1,7 +1,5 @@
 """Tests of the stages of real workflows while they run, after a failure and after a retry."""
 
-from __future__ import annotations
-
 import gc
 import json
 import time

@@ -1,7 +1,5 @@
 """Tests of task timelines for real workflows, with each kind of result backend."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import time

@@ -1,7 +1,5 @@
 """Tests that commands exit with 1, and HTTP responses say so, if they leave work undone."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from contextlib import nullcontext

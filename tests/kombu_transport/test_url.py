@@ -1,7 +1,5 @@
 """Tests of broker URL parsing from Kombu connections, TLS settings and password masking."""
 
-from __future__ import annotations
-
 import ssl
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that enum members, subclasses and lone surrogates are handled like plain values."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that all views of a random workflow agree with each other, and with what a retry does."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests of the list of open workflows, and of the steps that follow a task, with real workers."""
 
-from __future__ import annotations
-
 import json
 import time
 import uuid

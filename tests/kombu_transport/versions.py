@@ -1,7 +1,5 @@
 """Skip marks for features that some supported Kombu versions lack."""
 
-from __future__ import annotations
-
 import pytest
 from kombu import Producer
 

@@ -4,8 +4,6 @@ Each worker is built in a forked process, and never connects. The output is a JS
 entry for each target, and one for "", with nothing removed.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import logging

@@ -1,7 +1,5 @@
 """Workflows of each shape, in which one task is special."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery import chain, chord, group

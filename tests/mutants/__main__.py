@@ -4,8 +4,6 @@ Prints one row per mutant with the check that detected it and the number of seed
 code is 1 if a mutant survives. `--list` only prints each mutant's name, judge and description.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import sys

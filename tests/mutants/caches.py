@@ -1,7 +1,5 @@
 """Cache mutants: stale copies, expired leases and lost changes."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.client.cache import reads_writes

@@ -1,7 +1,5 @@
 """Imports every mutant module, which populates the registry."""
 
-from __future__ import annotations
-
 from tests.mutants import (
     caches,
     changes,

@@ -1,7 +1,5 @@
 """Mutants of Raft membership changes."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.backup import surviving_disks

@@ -1,7 +1,5 @@
 """Mutants of the guards against cloned disks."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.core.cluster.fork_check import ForkCheck

@@ -1,7 +1,5 @@
 """Mutants of the worker: a delivery has one outcome, and is settled once, after that is durable."""
 
-from __future__ import annotations
-
 import pytest
 
 from kombu_transport.runtime import run_states

@@ -4,7 +4,6 @@ The function is recompiled in its module with one source fragment replaced. The 
 exactly once, so a mutant fails until it is updated to match a product change.
 """
 
-from __future__ import annotations
 import __future__
 
 import ast

@@ -1,7 +1,5 @@
 """Election mutants: pre-votes, votes, leader leases and leaders without a quorum."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.leader import Leader

@@ -1,7 +1,5 @@
 """Grace period mutants: sessions expire during a reconnect storm, or dead ones never expire."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.core.sessions.expiry import SessionExpiry

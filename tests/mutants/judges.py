@@ -1,7 +1,5 @@
 """Judges: the tests and simulations that must detect mutants, from cheapest to most expensive."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 

@@ -1,7 +1,5 @@
 """Mutants of fair scheduling, concurrency limits and rate limits."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.client.queues.consuming import ConsumerManager

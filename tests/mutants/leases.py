@@ -1,7 +1,5 @@
 """Lease timing mutants: leases expire too early, on the wrong node, or never."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.core.cluster.clock import AwakeClock

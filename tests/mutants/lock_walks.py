@@ -1,7 +1,5 @@
 """Lock mutants that are detected by comparing the state machine with a reference implementation."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.services.locks import machine as locks

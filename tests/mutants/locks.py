@@ -1,7 +1,5 @@
 """Lock mutants: grants, fencing tokens, deadlocks and client-side state."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.client.locks.leases import Leases

@@ -1,7 +1,5 @@
 """State machine mutants: diverging replicas and incomplete checkpoints."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ The judge runs with the bug, one seed after another, until it reports a violatio
 must then pass without the bug. A run that times out counts as a liveness violation.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import signal

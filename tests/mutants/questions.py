@@ -1,7 +1,5 @@
 """Query mutants: stale, lost or unauthorized responses."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.core.sessions.queries import QueryDispatcher

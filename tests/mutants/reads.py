@@ -1,7 +1,5 @@
 """Mutants of linearizable reads, most of which return stale data."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.leader import Leader

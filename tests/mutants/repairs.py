@@ -1,7 +1,5 @@
 """Mutants of rebuilds, and of the detection of old disks and forks."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import config

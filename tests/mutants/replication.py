@@ -1,7 +1,5 @@
 """Replication mutants: commits, acknowledgements, truncation, retransmission and flow control."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog import quorum

@@ -1,7 +1,5 @@
 """Mutants of resumable tasks, most of which skip work without an error."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.client.tasks import erase

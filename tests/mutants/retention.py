@@ -1,7 +1,5 @@
 """Mutants of the rules by which failures outlive successes in the task history."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.services.history.failed_ids import FailedIds

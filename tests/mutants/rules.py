@@ -1,7 +1,5 @@
 """Mutants of queue and result features: timing, limits, dead letters, chords and watches."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.client.result_watches import Watches

@@ -1,7 +1,5 @@
 """Mutants of the broker layer: which node responds to clients, with what, and when."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.client.queues.consuming import ConsumerManager

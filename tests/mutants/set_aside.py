@@ -1,7 +1,5 @@
 """Mutants of paused and declined tasks."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.services.queues.set_aside import release

@@ -1,7 +1,5 @@
 """Mutants of log compaction and snapshots."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.leader import Leader

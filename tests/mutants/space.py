@@ -1,7 +1,5 @@
 """Mutants of the rules by which a full node stands aside."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.core.cluster import space_quorum

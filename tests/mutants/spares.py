@@ -1,7 +1,5 @@
 """Mutants of replica moves: the replication factor, and stand-ins for absent nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.core.cluster import replica_moves

@@ -1,7 +1,5 @@
 """Storage mutants: checkpoints, retained entries, copied bodies and corruption."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.core.shard import checkpoints

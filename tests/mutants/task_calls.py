@@ -1,7 +1,5 @@
 """Mutants of what surrounds a task's code: its scope, its signals and its calls to the cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from kombu_transport.app import waiting_cache

@@ -1,7 +1,5 @@
 """Mutants of task finalization: a started task runs only once and must reach a final state."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.client.queues.consuming import ConsumerManager

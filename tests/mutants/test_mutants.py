@@ -1,7 +1,5 @@
 """Checks that every mutant applies and that the harness works. `make mutants` runs them all."""
 
-from __future__ import annotations
-
 import sys
 from types import FunctionType, ModuleType
 

@@ -1,7 +1,5 @@
 """Mutants of message transfers between shards."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.core.cluster.clock import TickProposer

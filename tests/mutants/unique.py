@@ -1,7 +1,5 @@
 """Mutants of unique tasks and debouncing."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.services.queues import state

@@ -1,7 +1,5 @@
 """Mutants of the webhook's decisions."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.core.metadata.webhooks import Webhooks

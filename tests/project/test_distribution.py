@@ -1,7 +1,5 @@
 """Tests for the contents, version numbers and installation of wheels and source archives."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

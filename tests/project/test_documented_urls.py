@@ -1,7 +1,5 @@
 """Checks that our URLs suit `urllib.parse`, which tracers such as Datadog's apply to them."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import urlsplit
 

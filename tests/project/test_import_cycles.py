@@ -4,8 +4,6 @@ Imports under `TYPE_CHECKING`, inside functions and by string count too, so that
 always be read in dependency order.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from graphlib import CycleError, TopologicalSorter

@@ -1,7 +1,5 @@
 """Tests for the source layout: unique class names, uniform services and import rules."""
 
-from __future__ import annotations
-
 import ast
 import configparser
 import re

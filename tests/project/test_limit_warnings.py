@@ -3,8 +3,6 @@
 A limit on something that accumulates needs a row in `broker/health/limits.py`.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from dataclasses import fields

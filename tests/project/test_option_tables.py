@@ -4,8 +4,6 @@ Each row starts with `| `name` | unit or value | default |`. A missing or stale 
 which shows the expected row.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

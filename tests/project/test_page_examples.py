@@ -4,8 +4,6 @@ Nothing is executed: each `raftmq ...` and `celery ... raftmq ...` line is parse
 command, and the imports of each Python block are resolved.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import re

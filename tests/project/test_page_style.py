@@ -1,7 +1,5 @@
 """The manual describes only the current product, and its index links to every page."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -5,8 +5,6 @@ module of ours must have the name itself. `test_links.py` checks Python files, a
 `test_page_examples.py` checks commands, variables and imports.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that addresses in documentation, help and examples do not point to real hosts."""
 
-from __future__ import annotations
-
 import re
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 

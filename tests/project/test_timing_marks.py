@@ -4,8 +4,6 @@ Only explicit bounds are detected. A test that relies on a short lease or timeou
 manually.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from itertools import pairwise

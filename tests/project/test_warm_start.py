@@ -1,7 +1,5 @@
 """Tests that a process from the fork server sees the same modules as a new interpreter."""
 
-from __future__ import annotations
-
 import sys
 
 from tests.support.cluster import ROOT, python_environment

@@ -1,7 +1,5 @@
 """Tests that pull requests and releases require the tests to pass."""
 
-from __future__ import annotations
-
 import re
 
 import yaml

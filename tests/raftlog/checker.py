@@ -11,8 +11,6 @@ each applied entry       all nodes commit the same entries
 each answered read       reads are not stale
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 

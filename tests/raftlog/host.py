@@ -1,7 +1,5 @@
 """A test driver for a Raft node, its storage and its state machine, following `Ready`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 

@@ -3,8 +3,6 @@
 It favors simplicity over speed: it assigns each node a role and enumerates all quorums.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from itertools import chain, combinations
 

@@ -6,8 +6,6 @@ change membership, transfer leadership and answer reads. `run` ends with a fault
 which the group must make progress.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection
 from functools import partial

@@ -15,8 +15,6 @@ report N MEMBER ok|failed|alive · log N · state [N...] · progress N · applie
 fetched N FROM                  complete N's pending snapshot with FROM's current one
 """
 
-from __future__ import annotations
-
 from dataclasses import fields
 from typing import Any
 

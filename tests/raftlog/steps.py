@@ -1,7 +1,5 @@
 """Drives a single Raft node step by step."""
 
-from __future__ import annotations
-
 from raftlog.config import Config
 from raftlog.messages import Entry, HardState, Membership, Message
 from raftlog.node import RawNode

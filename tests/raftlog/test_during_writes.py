@@ -1,7 +1,5 @@
 """Tests for a node's behavior while the write of its last `Ready` is in progress."""
 
-from __future__ import annotations
-
 from raftlog.config import Config
 from raftlog.membership import Change, MembershipStep, StepKind, encode_change
 from raftlog.messages import (

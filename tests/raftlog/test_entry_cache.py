@@ -1,7 +1,5 @@
 """Tests for the memory use and eviction order of `EntryCache`."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 

@@ -4,8 +4,6 @@ The reference implementation uses no arithmetic. It enumerates all sets of nodes
 are quorums.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, combinations, product
 

@@ -1,7 +1,5 @@
 """Tests that a replica that dropped its log still votes as strictly as before."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.config import Config

@@ -1,7 +1,5 @@
 """Property tests of membership changes against a reference implementation."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

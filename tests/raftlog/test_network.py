@@ -1,7 +1,5 @@
 """Tests for Raft safety and eventual progress on simulated faulty networks."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.raftlog.network import run

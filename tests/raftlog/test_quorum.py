@@ -1,7 +1,5 @@
 """Property tests of quorum arithmetic against brute-force definitions."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs the golden scripts, which serve as the specification of the Raft core."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for single Raft steps that rarely occur in a healthy group."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.config import Config

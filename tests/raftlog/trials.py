@@ -6,8 +6,6 @@ lost majority    a partitioned leader stops sending, and the others continue
 bridge           an old leader that reaches only one voter cannot block an election
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING

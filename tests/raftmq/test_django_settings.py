@@ -1,7 +1,5 @@
 """Tests that Django settings can name either `raftmq` or `kombu_transport`."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the names that the `raftmq` package exports, and for the modules that it loads."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Tests for applications that have their own top-level module or package named `broker`."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -9,8 +9,6 @@
 group.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import sys

@@ -4,8 +4,6 @@ Logs retain few entries, nodes stay down for a long time, and snapshots are spli
 Nodes crash while receiving, sending or installing a snapshot. The seed selects the other faults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random

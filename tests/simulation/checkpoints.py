@@ -5,8 +5,6 @@
 - Once the queues are drained and swept, no entries or bodies remain.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from broker.config import raft_id

@@ -8,8 +8,6 @@ periodically                each state machine has the same hash as the referenc
 at the end                  all confirmed messages were delivered; none is left or in flight
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from broker.core.shard.machine import ShardMachine

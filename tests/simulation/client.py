@@ -5,8 +5,6 @@ each delivery for a while, acknowledges or requeues it, and records the confirme
 fail as sockets do: they go silent, or the node is unreachable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial

@@ -5,8 +5,6 @@ clients reconnect constantly, so some shards accept a publish through the old no
 not. The seed selects the other faults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random

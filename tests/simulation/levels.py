@@ -1,7 +1,5 @@
 """Registry of simulation levels by name."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 

@@ -7,8 +7,6 @@ membership has changed, it must settle first, or the phase is skipped. Clients m
 broken nodes, which must report that they cannot serve so that the clients move elsewhere.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.simulation.network import FOREVER, between

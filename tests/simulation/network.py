@@ -8,8 +8,6 @@
 Each fault ends at a set virtual time. If two overlap on one link, the later end applies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from tests.simulation.world import World

@@ -5,8 +5,6 @@ node keeps working. A crash during the write either loses it or, if the disk had
 keeps it without the engine being notified.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from functools import partial

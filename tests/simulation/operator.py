@@ -9,8 +9,6 @@
 As with `raftmq cluster`, each request goes to a running node. A rejection is a valid response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

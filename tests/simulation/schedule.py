@@ -7,8 +7,6 @@ arguments. Each kind has its own random stream, so adding a kind does not change
 the others. A schedule is plain JSON, so it can be saved, shrunk and replayed.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field

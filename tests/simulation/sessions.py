@@ -5,8 +5,6 @@ proposes it after the session has resumed elsewhere, it must have no effect. Lik
 from a link that the client has since abandoned must not move the session.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 To test a `Config` field with small or unusual values, add a line to `_CONFIG`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random

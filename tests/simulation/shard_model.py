@@ -14,8 +14,6 @@ Expectations are derived only from commands and effects. The state machine is qu
 current contents.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 It removes halves, then quarters, and so on down to single faults, as long as the run still fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.simulation.schedule import Fault

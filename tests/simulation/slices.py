@@ -5,8 +5,6 @@ Product changes alter what a seed does, so `make mutants SLICE=yes` checks that 
 detected and, if not, reports a seed to add here.
 """
 
-from __future__ import annotations
-
 SLICES: dict[str, tuple[int, ...]] = {
     "group": (*range(1, 18), 24, 31, 41, 64, 73, 112, 123, 984),
     "lock walks": (*range(1, 11), 37),

@@ -4,8 +4,6 @@ At pace 1, it shows simulation time. A clock within its drift bound runs slightl
 faulty one drifts much more or jumps forward.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 
 from tests.simulation.world import World

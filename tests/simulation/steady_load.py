@@ -1,7 +1,5 @@
 """A simulated cluster with Celery's producers and workers under steady load."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Summary statistics over many seeds: simulated time, faults by kind, failures and speed."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 To run more seeds, use `python -m tests.simulation run 1-500 --level absences`.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -4,8 +4,6 @@ To run more seeds, use `python -m tests.simulation run 1-500 --level fanout`. A 
 a premature confirm is detected.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation import fanout

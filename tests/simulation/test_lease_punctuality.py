@@ -1,7 +1,5 @@
 """Leases expire on time in an idle cluster, although its nodes postpone their ticks."""
 
-from __future__ import annotations
-
 from threading import RLock
 
 import pytest

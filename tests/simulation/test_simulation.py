@@ -4,8 +4,6 @@ For longer runs, use `make sim SEEDS=1-5000`. To trace one seed, use `python -m 
 replay 42`.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from broker.core.cluster.detours import Detours

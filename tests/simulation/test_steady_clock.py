@@ -1,7 +1,5 @@
 """Tests for the simulated monotonic clock with drift and jumps."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.steady_clock import SteadyClock

@@ -1,7 +1,5 @@
 """Pins the work that three nodes do per Celery task, and checks that saving it delays no one."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.server.tick_schedule import BUSY_BYTES

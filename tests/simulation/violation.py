@@ -1,7 +1,5 @@
 """Exception that ends a simulation run when an invariant fails."""
 
-from __future__ import annotations
-
 import traceback
 
 

@@ -4,8 +4,6 @@ A seed determines the run exactly. Each component has its own random stream, so 
 changes the rest of the run as little as possible.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable

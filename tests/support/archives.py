@@ -1,7 +1,5 @@
 """Extracts tar archives on every supported version of Python."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

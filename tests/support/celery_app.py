@@ -4,8 +4,6 @@ Each line is appended in a single write, so lines from different processes do no
 every execution, including a duplicate, leaves its own line.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

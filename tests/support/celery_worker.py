@@ -6,8 +6,6 @@ with Worker(cluster.url, tmp_path, pool="prefork") as worker:
     worker.kill()
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

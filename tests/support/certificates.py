@@ -4,8 +4,6 @@ authority = Authority(folder)
 authority.issue("n1", "127.0.0.1", "localhost") --> Trust(ca, cert, key)
 """
 
-from __future__ import annotations
-
 import shutil
 import ssl
 import subprocess

@@ -10,8 +10,6 @@ which pytest shows if the test fails. Nodes are stopped by process ID, or by the
 process dies first.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Runs `raftmq` and other programs as processes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

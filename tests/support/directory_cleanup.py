@@ -8,8 +8,6 @@ Pytest's own `tmp_path_retention_policy` keeps the directories of shared fixture
 the run, and deletes that of a test whose setup or teardown has failed.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Generator
 from pathlib import Path

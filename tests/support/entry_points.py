@@ -3,8 +3,6 @@
 The test environment may have an older version installed, or none.
 """
 
-from __future__ import annotations
-
 import configparser
 import importlib
 import sys

@@ -1,7 +1,5 @@
 """Records how long each test file takes, including its fixtures, if TEST_TIMES names a file."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

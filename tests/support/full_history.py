@@ -1,7 +1,5 @@
 """Fills the task history of a running cluster without running tasks."""
 
-from __future__ import annotations
-
 import os
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """Starts workers for `hanging_app`, and makes their task hang."""
 
-from __future__ import annotations
-
 import uuid
 from pathlib import Path
 from typing import Any

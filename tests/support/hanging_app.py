@@ -1,7 +1,5 @@
 """A Celery application whose task hangs in the ways that real tasks do."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

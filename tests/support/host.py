@@ -1,7 +1,5 @@
 """Isolates test nodes from the state of this machine, and counts the cores that tests may use."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import MutableMapping

@@ -7,8 +7,6 @@ with Link(node.address) as link:
     link.restore()  # accepts new connections again
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

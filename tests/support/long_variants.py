@@ -1,7 +1,5 @@
 """Longer variants of randomized tests, and slow cases that repeat others, for `make test-long`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 from unittest import TestCase

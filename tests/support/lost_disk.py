@@ -1,7 +1,5 @@
 """Wipes the disk of a real node, and checks whether the cluster has replaced its replicas."""
 
-from __future__ import annotations
-
 import shutil
 
 from broker.wire.status import decode_cluster, decode_status

@@ -5,8 +5,6 @@ Concurrent runs and workers therefore never hand out the same port, even before 
 it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

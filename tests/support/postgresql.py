@@ -1,7 +1,5 @@
 """Finds an installed PostgreSQL server."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Writes a past queue history into the data directory of a stopped node."""
 
-from __future__ import annotations
-
 import time
 
 from broker.client import Client, Content

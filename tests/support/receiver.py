@@ -1,7 +1,5 @@
 """An HTTP server on 127.0.0.1 that stands in for a chat or heartbeat service."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import threading

@@ -1,7 +1,5 @@
 """The Celery app for tests, with workers that report their status every 0.25 s."""
 
-from __future__ import annotations
-
 import os
 
 from kombu_transport import report_worker

@@ -1,7 +1,5 @@
 """A Celery app for tests of the result backend, with small, predictable tasks."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """The Celery application of `task_situations`."""
 
-from __future__ import annotations
-
 import os
 import threading
 

@@ -1,7 +1,5 @@
 """Renders a transition table for the manual."""
 
-from __future__ import annotations
-
 from broker.services.locks.transitions import MOVES, OwnerEvent, OwnerState
 
 

@@ -1,7 +1,5 @@
 """Wraps strings and numbers as enum members or subclasses, as applications often do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum
 from typing import Any

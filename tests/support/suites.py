@@ -9,8 +9,6 @@ much of the fast suite's time, so a file is not collected if its text shows that
 can be selected.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

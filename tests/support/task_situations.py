@@ -3,8 +3,6 @@
 `staged` puts one task into each situation on a real cluster. The situation's name is the task's ID.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta, timezone

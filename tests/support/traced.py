@@ -1,7 +1,5 @@
 """Measures the cost of code by counting trace events, independently of machine load."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Callable

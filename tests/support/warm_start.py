@@ -15,8 +15,6 @@ The kernel kills the guards and their programs when the server exits, and the se
 test process, even if that crashes.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

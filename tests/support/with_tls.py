@@ -5,8 +5,6 @@
 Celery workers log in with the app role, and all other clients as the admin.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import shutil

@@ -3,8 +3,6 @@
 An idle Celery worker notices SIGTERM only when its next timer fires, which takes up to 2 s.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 

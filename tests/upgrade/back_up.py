@@ -7,8 +7,6 @@ The data directory is archived after the node is killed. Requires the Git histor
 the contents.
 """
 
-from __future__ import annotations
-
 import lzma
 import sys
 import tarfile

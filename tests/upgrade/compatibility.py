@@ -4,8 +4,6 @@ These changes are compatible: a new line, a new optional argument, an argument t
 optional, and an option that accepts any string instead of only a number.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -7,8 +7,6 @@ Each node has its own loopback address, the default ports, and a settings file l
 docs/operations/cluster.md.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shlex

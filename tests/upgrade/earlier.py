@@ -4,8 +4,6 @@ The old code comes from the Git history. It runs in the current environment, bec
 dependencies have not changed.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

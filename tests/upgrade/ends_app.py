@@ -5,8 +5,6 @@ Usage:
     python ends_app.py get ID      print the name of the task's exception
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

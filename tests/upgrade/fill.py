@@ -5,8 +5,6 @@ Usage (see README.md):
     python fill.py raftmq://127.0.0.1:7650 FILE   take a backup while the client is connected
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -5,8 +5,6 @@
 Requires the Git history. See `leftovers.py` for the contents.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import tarfile

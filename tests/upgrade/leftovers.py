@@ -6,8 +6,6 @@
 `confirmed` in FOLDER records what the cluster has confirmed.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Runs an old and a current client against each other and checks what they observed."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A self-contained Celery application with a resumable task, for workers of any release."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

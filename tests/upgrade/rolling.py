@@ -1,7 +1,5 @@
 """Starts a cluster of an earlier release and upgrades its nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 

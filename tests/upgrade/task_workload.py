@@ -5,8 +5,6 @@ python task_workload.py URL NAME
 NAME becomes an admin, a deploy mark and a part of each task id. The user's password is `PASSWORD`.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -4,8 +4,6 @@ To create the archive, run `python -m tests.upgrade.test_checkpoint_format_2` in
 the full Git history.
 """
 
-from __future__ import annotations
-
 import json
 import tarfile
 import tempfile

@@ -1,7 +1,5 @@
 """Tests that current nodes recover the data of an old three-node cluster that was killed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

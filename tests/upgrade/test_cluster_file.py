@@ -5,8 +5,6 @@ Run this module to archive a release's file, whose secrets protect nothing:
     python -m tests.upgrade.test_cluster_file COMMIT
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -5,8 +5,6 @@ Run this module to archive a release's export of `DEFINITIONS`:
     python -m tests.upgrade.test_definitions COMMIT
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

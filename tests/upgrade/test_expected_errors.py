@@ -1,7 +1,5 @@
 """Tests expected errors with the nodes and clients of 0.2.0, which lack that state."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that fairness keys and limits apply to a queue that predates them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

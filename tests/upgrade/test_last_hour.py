@@ -1,7 +1,5 @@
 """Tests for the overview's last hour during a rolling upgrade."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.end_to_end.http_calls import done

@@ -1,7 +1,5 @@
 """Tests that a recent release's state matches on mixed replicas and survives an upgrade."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 If a test fails, add the old location to `broker/cli/moved_pages.py`.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that releases work together although they word their messages differently."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the current version loads data directories and backups of earlier releases."""
 
-from __future__ import annotations
-
 import lzma
 from collections.abc import Iterator
 from datetime import timezone

@@ -5,8 +5,6 @@ Run this module to archive a release's SQLite database:
     python -m tests.upgrade.test_outbox_rows COMMIT
 """
 
-from __future__ import annotations
-
 import lzma
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for the HTTP API of a node whose peers run an earlier version."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.end_to_end.http_calls import done

@@ -1,7 +1,5 @@
 """Tests that a cluster that the latest release created repairs itself after an upgrade."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a cluster that the latest release created can get five replicas after an upgrade."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that workers of 0.3.0 and current ones share a queue and each other's checkpoints."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Tests for rolling upgrades under traffic from both old and current clients."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """Tests for enabling and disabling security under traffic from old and current clients."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests step IDs during and after an upgrade from 0.4.0."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.client import Client

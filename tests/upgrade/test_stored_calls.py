@@ -1,7 +1,5 @@
 """Tests that the unique tasks that the latest release has queued run after an upgrade."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

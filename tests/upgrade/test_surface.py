@@ -1,7 +1,5 @@
 """Tests that the public API of every earlier release is still available."""
 
-from __future__ import annotations
-
 import pickle
 import pkgutil
 import re

@@ -1,7 +1,5 @@
 """Tests for the current task commands against an old node without a task history."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

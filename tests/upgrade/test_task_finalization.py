@@ -1,7 +1,5 @@
 """Tests task finalization in a mix of old and current workers, nodes and clients."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that every call of a unique task runs on a node that predates unique tasks."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.testing.celery_worker import use_test_broker

@@ -8,8 +8,6 @@ must fail. It repeats each action every PAUSE seconds until the file STOP exists
 observations as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Adds crashes to the task statistics, whose counters do not distinguish them from retries."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING
 

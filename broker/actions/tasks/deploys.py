@@ -1,7 +1,5 @@
 """Actions that create and list deploy markers."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """The action that removes tasks without any consequence, because they need not run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final, NamedTuple

@@ -1,7 +1,5 @@
 """The action that erases runs from the task history."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Annotated, Final

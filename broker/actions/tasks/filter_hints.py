@@ -1,7 +1,5 @@
 """Hints about a misspelled queue or task name, for commands that found nothing."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from broker.actions.shell_words import quoted

@@ -1,7 +1,5 @@
 """Terminal output for the task history and task statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """Actions that list periodic tasks, tasks with an ETA, and warnings about schedules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated, Final
 

@@ -1,7 +1,5 @@
 """Actions that list and count tasks in any state."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated, Final

@@ -1,7 +1,5 @@
 """The action that lists open and failed workflows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated, Final
 

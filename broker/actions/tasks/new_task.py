@@ -1,7 +1,5 @@
 """Builds Celery task messages from a name and arguments, or from a stored result."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta, timezone
 from time import time

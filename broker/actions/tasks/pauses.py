@@ -1,7 +1,5 @@
 """Actions that pause and resume task names, and list and discard the calls that are set aside."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from difflib import get_close_matches

@@ -1,7 +1,5 @@
 """The action that deletes old task results, to make space in a full cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final

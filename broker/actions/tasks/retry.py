@@ -5,8 +5,6 @@ most once, as in a bulk retry. Otherwise, or with `force`, every call sends a ne
 built from the stored result or message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 from uuid import uuid4

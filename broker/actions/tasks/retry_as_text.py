@@ -1,7 +1,5 @@
 """Terminal output for the preview and the result of a retry or a redrive."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

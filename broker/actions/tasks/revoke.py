@@ -1,7 +1,5 @@
 """Actions that revoke Celery tasks and delete their results."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Final
 

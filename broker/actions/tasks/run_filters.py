@@ -1,7 +1,5 @@
 """Filters for task runs, shared by all history commands and endpoints."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Annotated, Final
 

@@ -1,7 +1,5 @@
 """Actions that show, change and run a single schedule entry, and forget retired ones."""
 
-from __future__ import annotations
-
 import time
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal

@@ -1,7 +1,5 @@
 """The details of a single task, for `raftmq task show` and `GET /tasks/{id}`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The actions that return the timeline of a task or group, and the stages of its workflow."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta

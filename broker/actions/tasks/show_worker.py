@@ -1,7 +1,5 @@
 """The action that shows one worker."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from itertools import islice

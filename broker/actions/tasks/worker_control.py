@@ -1,7 +1,5 @@
 """Actions that change a worker's queues or pool size, or shut the worker down."""
 
-from __future__ import annotations
-
 import uuid
 from typing import TYPE_CHECKING, Annotated, ClassVar, Final
 

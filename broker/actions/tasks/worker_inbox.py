@@ -1,7 +1,5 @@
 """Finds a worker by name, and exchanges a request and its reply with a worker."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import TYPE_CHECKING, Annotated, Final
 

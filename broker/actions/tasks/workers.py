@@ -1,7 +1,5 @@
 """The action that lists disconnected Celery workers."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final
 

@@ -1,7 +1,5 @@
 """The command groups whose commands are all generated from `broker.actions`."""
 
-from __future__ import annotations
-
 import click
 
 from broker.cli.action_commands import add_actions

@@ -4,8 +4,6 @@
 A complete file is kept even if it cannot be copied, or the cluster cannot record the outcome.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

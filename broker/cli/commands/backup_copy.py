@@ -1,7 +1,5 @@
 """Runs the command that copies a backup elsewhere, whose text may contain credentials."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -5,8 +5,6 @@ process, each with its own client. Every message starts with its publish time, f
 consumer computes the delivery latency.
 """
 
-from __future__ import annotations
-
 import struct
 import threading
 import time

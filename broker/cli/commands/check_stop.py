@@ -4,8 +4,6 @@ A shard is available while a majority of its voters is running and has the commi
 each shard in which the node votes, enough of the other voters must therefore be up and caught up.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from typing import Final

@@ -3,8 +3,6 @@
 Most commands send an HTTP request to any one node, which responds once it has applied the change.
 """
 
-from __future__ import annotations
-
 import click
 import msgspec
 

@@ -1,7 +1,5 @@
 """The `raftmq exchange` commands, which manage exchanges and their bindings."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 import click

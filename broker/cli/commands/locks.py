@@ -5,8 +5,6 @@ graph, deadlocks     the wait-for graph, and recent deadlocks
 break                release a lock by force
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The `raftmq publish` and `raftmq get` commands, which send and consume raw messages."""
 
-from __future__ import annotations
-
 import sys
 from base64 import b64encode
 from typing import TYPE_CHECKING, Any

@@ -6,8 +6,6 @@ purge, move, requeue, redrive  act on all or selected messages
 create, bind, pause, delete    manage the queue itself
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 import click

@@ -7,8 +7,6 @@
 `broker/backup/restore.py` writes the directory.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from hashlib import blake2b

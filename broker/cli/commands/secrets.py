@@ -1,7 +1,5 @@
 """The `raftmq secrets` commands, which prepare a cluster in containers. They contact no node."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The `raftmq security` commands, which enable and disable authentication."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import click

@@ -1,7 +1,5 @@
 """The `raftmq session` commands, which list and end client sessions."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import click

@@ -1,7 +1,5 @@
 """Terminal output for the details of a single task."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Final
 

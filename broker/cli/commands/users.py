@@ -3,8 +3,6 @@
 Passwords are never passed as options, because other users could read them in the process list.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING

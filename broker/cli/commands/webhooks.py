@@ -1,7 +1,5 @@
 """The `raftmq webhook` commands, which manage the webhook and the heartbeat URL."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

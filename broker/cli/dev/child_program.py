@@ -5,8 +5,6 @@ a pipe from the parent. The operating system closes the pipe when the parent exi
 then sends SIGTERM to its own process.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import signal

@@ -9,8 +9,6 @@ that exits later stays down until the command receives SIGUSR1, so that develope
 the cluster behaves without it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -9,8 +9,6 @@ Every task execution appends a line to a file. The demo counts those lines, so t
 depend on what the broker or Celery reports.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import signal

@@ -4,8 +4,6 @@ The worker runs in another process, so the application is configured through the
 RAFTMQ_DEMO_URL is the broker URL and RAFTMQ_DEMO_FILE is the file's path.
 """
 
-from __future__ import annotations
-
 import os
 
 from celery import Celery

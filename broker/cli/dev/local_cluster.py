@@ -7,8 +7,6 @@ Every line that a node prints is passed to the caller along with the node's name
 with this process, even if it is killed (see child_program.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

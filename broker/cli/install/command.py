@@ -1,7 +1,5 @@
 """The options of `raftmq install` and `uninstall`. Their work is imported late."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

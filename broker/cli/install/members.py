@@ -1,7 +1,5 @@
 """Asks a cluster about its nodes, with the login and the CA that are installed on this machine."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A node that is down is no obstacle, because a machine must be installable while others are missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from tempfile import NamedTemporaryFile

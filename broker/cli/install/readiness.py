@@ -1,7 +1,5 @@
 """Waits for an installed node, so that success means that it serves or only lacks its peers."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from typing import Final

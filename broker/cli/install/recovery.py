@@ -4,8 +4,6 @@ Only the lost file had the key of the CA, so the new file gets a CA of its own. 
 ones without their keys, because the nodes' certificates come from them.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

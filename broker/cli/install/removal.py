@@ -4,8 +4,6 @@ The settings are deleted after the data, and the record last. A second run after
 therefore still finds both, and needs no check once the node has no settings to start with.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

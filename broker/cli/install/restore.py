@@ -4,8 +4,6 @@ Each restore gets a random cluster ID, so that no survivor of an earlier one can
 also identifies the backup, because every machine has its own files and all must use the same one.
 """
 
-from __future__ import annotations
-
 import secrets
 import subprocess
 from hashlib import sha256

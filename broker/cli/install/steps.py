@@ -1,7 +1,5 @@
 """The steps of an installation. Every check comes before the first change."""
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import nullcontext

@@ -5,8 +5,6 @@ directory is currently unusable, 3 if `--erase-deleted` had to keep deleted data
 changed in any case.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """The --data-dir option, and error handling for commands that open a stopped node's data."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

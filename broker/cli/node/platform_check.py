@@ -1,7 +1,5 @@
 """A guard against running nodes on Windows. Clients, workers and other commands run anywhere."""
 
-from __future__ import annotations
-
 import sys
 
 from broker.errors import ConfigError

@@ -3,8 +3,6 @@
 deploy/find_python.sh runs this file before anything is installed, so it has no dependencies.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 import sysconfig

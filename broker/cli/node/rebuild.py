@@ -1,7 +1,5 @@
 """The `raftmq node rebuild` command, which has a node's data replaced from the other nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -12,8 +12,6 @@ Nothing is changed unless the command exits with 0.
 With --in-place, the running nodes restore the backup themselves; see `broker.backup.in_place`.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Sequence

@@ -8,8 +8,6 @@ Exit codes: 0 if no damage remains, 1 if some does, 2 if a setting is invalid or
 currently unusable. No data is ever discarded.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path

@@ -5,8 +5,6 @@ their responses. It only requests copies and ignores all Raft messages, so it ac
 never votes, and does not count toward a quorum.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from types import TracebackType

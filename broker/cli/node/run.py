@@ -11,8 +11,6 @@ or a bug), 2 if a setting is invalid or the data directory belongs to another no
 With exit code 2, nothing has been changed.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Collection
 from pathlib import Path

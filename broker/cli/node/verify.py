@@ -3,8 +3,6 @@
 Exit codes: 0 if nothing is damaged, 1 if something is, 2 if the directory cannot currently be read.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING

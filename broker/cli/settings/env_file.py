@@ -5,8 +5,6 @@ resembles a setting but is not one is reported as an `IgnoredSetting`, with its 
 its value.
 """
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Mapping

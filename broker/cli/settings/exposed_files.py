@@ -1,7 +1,5 @@
 """Detects world-readable files that contain secrets."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator, Mapping

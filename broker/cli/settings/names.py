@@ -1,7 +1,5 @@
 """The names of all RAFTMQ_ variables, and suggestions for misspelled ones."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from difflib import SequenceMatcher

@@ -1,7 +1,5 @@
 """Administrative interface for inspecting and flushing caches, available as `client.caches`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeAlias
 

@@ -12,8 +12,6 @@ expire. A write is confirmed once it is on disk on a majority of replicas and no
 old value. The `volatile` option trades some of these guarantees for speed; see `Client.cache`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple

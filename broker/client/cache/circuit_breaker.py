@@ -4,8 +4,6 @@ A web request makes many cache calls. If each waited for its timeout, an outage 
 the web server's threads, even if the application can work without its cache.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from typing import Any, Final

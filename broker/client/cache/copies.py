@@ -9,8 +9,6 @@ that the session owns, and the I/O thread holds it while it hands the key back t
 therefore cannot be modified after it has been handed back.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager

@@ -1,7 +1,5 @@
 """LRU and LFU eviction policies for local cache copies."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 

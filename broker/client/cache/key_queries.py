@@ -1,7 +1,5 @@
 """Lists a cache's keys and reads their expiry, neither of which local copies can provide."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any

@@ -16,8 +16,6 @@ the lease clock. All methods run on the I/O thread.
 `CacheReads` and `CacheWrites` access keys under these leases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeAlias

@@ -1,7 +1,5 @@
 """A locally cached value and the lease that keeps it valid."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

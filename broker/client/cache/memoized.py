@@ -11,8 +11,6 @@ cannot represent are prefixed with their type, as in date(2027-01-01). Everythin
 `**kwargs` counts as a single argument with that name.
 """
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import functools

@@ -13,8 +13,6 @@ Non-volatile caches use the same mechanism to store computed values, but hand th
 immediately; see `deposit`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, NamedTuple

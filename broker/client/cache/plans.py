@@ -4,8 +4,6 @@ A `Plan` is built and validated before anything is sent. In a volatile cache, a 
 local edit instead of an operation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar

@@ -12,8 +12,6 @@ not cached while the write is pending, because the leader sends invalidations fo
 other sessions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from functools import partial
 from typing import Any, Final

@@ -14,8 +14,6 @@ Unlike pickle, restoring imports nothing and calls no function that the data nam
 enum members, and creates the other instances without running their constructors.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections import Counter, OrderedDict, defaultdict

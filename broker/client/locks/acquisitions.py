@@ -1,7 +1,5 @@
 """Tracks a lock object's acquisitions, and rolls back requests whose caller was interrupted."""
 
-from __future__ import annotations
-
 from broker.client.locks.calls import Acquire, HeldLock, LockRequest
 from broker.client.locks.requests import LockRequests
 

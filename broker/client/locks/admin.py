@@ -1,7 +1,5 @@
 """Administrative interface for inspecting and breaking locks, available as `client.locks`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, TypeAlias
 

@@ -1,7 +1,5 @@
 """`LockDeadline`, the deadline of a caller that is waiting for a lock."""
 
-from __future__ import annotations
-
 import time
 
 from broker.client.locks.calls import LockCall, Stage

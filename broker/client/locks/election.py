@@ -9,8 +9,6 @@ elected. A process that is paused after `check` can still act too late, so resou
 prevent this have to compare tokens.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Builds lock errors whose messages state what is still held and what to do next."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, TypeAlias
 

@@ -12,8 +12,6 @@ deadline, only a successful renewal proves that it still exists.
 Times are in milliseconds on `lease_clock`. All methods run on the I/O thread.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Protocol
 

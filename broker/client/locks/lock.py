@@ -13,8 +13,6 @@ ones, and the protected resource must reject any token lower than the highest it
         store.write(value, token=lock.check())
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Generic, TypeVar

@@ -1,7 +1,5 @@
 """Factory methods and argument validation for locks, semaphores and elections."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar
 

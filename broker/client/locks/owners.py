@@ -1,7 +1,5 @@
 """Assigns lock owner ids (agents) to asyncio tasks, greenlets and threads."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 import threading

@@ -7,8 +7,6 @@ requests wait until the releases complete. Otherwise the cluster could see an ow
 still holds a lock, and report a false deadlock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from broker.client.locks.calls import Acquire, Key, LockRequest, Owner, Release

@@ -5,8 +5,6 @@ reconnect or leader change. Times are in milliseconds on the lease clock. All me
 thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any
 

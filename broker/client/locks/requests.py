@@ -21,8 +21,6 @@ decides which requests may follow it immediately.
 A grant counts only while its lease is guaranteed to exist. All methods run on the I/O thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any

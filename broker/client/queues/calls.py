@@ -8,8 +8,6 @@ A pipeline publishes without waiting for each confirm, up to a window of unconfi
     # Every message is now confirmed, or the first error has been raised.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

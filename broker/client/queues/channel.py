@@ -1,7 +1,5 @@
 """`Channel`, a group of consumers that share a prefetch limit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import count
 from typing import Any

@@ -24,8 +24,6 @@ For example, if deliveries 6 and 7 are lost, the session holds back 8 and 9 and 
 `AttachSession`. The broker resends 6 and 7, and the application then receives 6, 7, 8 and 9.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The queue that carries deliveries and consumer cancellations to the application."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import TypeAlias

@@ -6,8 +6,6 @@ A delivery counts toward its channel's `capacity` in all of the first four state
 buffered and the finished ones. It occupies one of the `limit` prefetch slots only while active.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The `Client` method for reading the queue history."""
 
-from __future__ import annotations
-
 import msgspec
 
 from broker.client.session.checks import check_name

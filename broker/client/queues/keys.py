@@ -1,7 +1,5 @@
 """`Client` methods for inspecting and purging fairness keys, and for setting their limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

@@ -41,8 +41,6 @@ The application never has more than `limit` messages, even while a shard uses a 
 Read-ahead raises the amount that these rules divide from `limit` to `capacity`; see `handover.py`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Any

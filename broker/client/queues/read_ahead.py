@@ -5,8 +5,6 @@ therefore a buffered message's expected wait. Durations are medians and outlast 
 buffer, so a single long task or a stall does not change the amount.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar

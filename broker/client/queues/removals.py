@@ -3,8 +3,6 @@
 A full cluster discards the removed tasks that no worker has finalized, in order to free space.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 

@@ -8,8 +8,6 @@ that enter the queue after the cursor in the meantime are selected too. To guara
 the action stops after examining the number of messages that `count_in_state` counted.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator

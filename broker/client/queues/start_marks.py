@@ -8,8 +8,6 @@ An expired mark leaves its message with the worker, because a release would let 
 messages behind it overtake it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

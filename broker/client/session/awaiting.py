@@ -1,7 +1,5 @@
 """Lets each client call be written once, as a coroutine, for both threads and asyncio."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 

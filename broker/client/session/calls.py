@@ -8,8 +8,6 @@ result, sets `done` and then wakes the waiters. A waiting thread registers itsel
 then reads `done`, so it either sees the result or is woken.
 """
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 from broker.client.session.wake_signal import WakeSignal, close_all

@@ -1,7 +1,5 @@
 """Chooses which node a client connects to, with failover and exponential backoff."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

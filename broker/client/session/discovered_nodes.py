@@ -4,8 +4,6 @@ This lets a new session connect even if the nodes in the URL are down or no long
 can also pass them on to children that it started before it connected, such as a worker's pool.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import zlib

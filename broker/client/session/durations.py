@@ -1,7 +1,5 @@
 """Parses human-readable durations and sizes, such as `90`, `1.5h`, `30 mins`, `10MB` and `2Gi`."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from math import inf

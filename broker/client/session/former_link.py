@@ -4,8 +4,6 @@ A node treats a closed connection as a crash. The close could reach it even thou
 cannot, for example if packets are lost in one direction or the node is suspended.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -16,8 +16,6 @@ The child keeps references to the inherited objects so that no finalizer closes 
 sockets.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 import random

@@ -1,7 +1,5 @@
 """The clock used for leases: monotonic, and still running while the machine is suspended."""
 
-from __future__ import annotations
-
 import time
 
 if hasattr(time, "CLOCK_BOOTTIME"):

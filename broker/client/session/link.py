@@ -12,8 +12,6 @@ Automatic reconnection in libzmq is disabled, because a transparent reconnect wo
 frames from the client. A link may be used only by the thread that created it.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from typing import Any, Protocol

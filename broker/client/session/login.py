@@ -7,8 +7,6 @@ password   from the URL, otherwise from the URL's `password_file`, otherwise as 
 Files are reread at each login, so passwords can be rotated without restarting the application.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

@@ -5,8 +5,6 @@ that exited would stay down after the mistake is undone. Retrying does not trigg
 throttle, which counts each password only once.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from broker.client.session.url import Address

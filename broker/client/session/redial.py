@@ -5,8 +5,6 @@ attempts then takes longer than the session's grace period. Trying the last addr
 help, because it is usually still down at that point.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

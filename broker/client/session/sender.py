@@ -9,8 +9,6 @@ the broker discard the responses that it no longer needs for deduplication. This
 by the I/O thread, or by a simulation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from heapq import heappop, heappush
 from typing import Any, TypeAlias

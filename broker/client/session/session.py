@@ -8,8 +8,6 @@ first use. A client that has consumed messages is closed in the child, because i
 to the parent.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

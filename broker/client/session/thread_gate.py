@@ -10,8 +10,6 @@ The queue is purely an optimization and protects no data. It has no shared lock,
 would also have to wait for the GIL. Each step is a single atomic set or deque operation.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from typing import Final

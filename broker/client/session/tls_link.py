@@ -12,8 +12,6 @@ gevent and eventlet monkey-patch the classes in `socket`. This code runs in a na
 uses the originals from `_socket`.
 """
 
-from __future__ import annotations
-
 import _socket
 import errno
 import os

@@ -13,8 +13,6 @@ Error messages never quote the URL, because any part of it could belong to the p
 if the password contains an unescaped `/`.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ which must not block the other greenlets in its thread. A new client assumes tha
 greenlets if gevent or eventlet has monkey-patched `threading`.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import deque

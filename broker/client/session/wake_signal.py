@@ -1,7 +1,5 @@
 """`WakeSignal`, which wakes a thread that is polling file descriptors."""
 
-from __future__ import annotations
-
 import _socket
 import os
 import socket

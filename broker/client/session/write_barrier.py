@@ -6,8 +6,6 @@ unless a socket's buffer was full. The marker uses a Unix socket because `inproc
 thread.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

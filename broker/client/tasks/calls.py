@@ -1,7 +1,5 @@
 """`client.tasks`: task history, task statistics, lost workers and deploy markers."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

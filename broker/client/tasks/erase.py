@@ -4,8 +4,6 @@ A run is erased after its result and dead letters, because it is the only refere
 Repeating an interrupted erasure therefore completes it.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Determines whether the task history still covers the period of a search."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

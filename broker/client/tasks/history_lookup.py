@@ -1,7 +1,5 @@
 """Looks up a task in the task history and in the records of lost workers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -4,8 +4,6 @@ A kept message can outlive its run in the history, from which the ID of a retry 
 therefore first stores its ID in a `RetryClaim` on the message, which any later attempt reuses.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Checks the errbacks and next steps of the dead letters that a bulk action sends again."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 

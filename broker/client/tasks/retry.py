@@ -17,8 +17,6 @@ If the history lacks a run or its message, the task's message in `celery.lost` o
 stands in for it (`kept.py`).
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Determines which errbacks have run for failed tasks, and which steps follow their retries."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping

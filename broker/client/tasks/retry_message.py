@@ -15,8 +15,6 @@ would then send the body of a chord that the operator was told to send again.
 Only JSON bodies are parsed, and argument values are preserved exactly. Nothing is ever unpickled.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

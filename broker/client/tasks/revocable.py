@@ -1,7 +1,5 @@
 """Predicts what revoking tasks would do, from the current state of their messages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple

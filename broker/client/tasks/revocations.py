@@ -1,7 +1,5 @@
 """Session component that notifies a worker when its in-flight tasks are revoked."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from broker.client.session.core import MessageHandlers, SessionComponent

@@ -1,7 +1,5 @@
 """The public representation of task history entries."""
 
-from __future__ import annotations
-
 import msgspec
 
 from broker.wire.task_ends import outcome_of

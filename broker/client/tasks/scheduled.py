@@ -1,7 +1,5 @@
 """Presents scheduled messages as the tasks that will run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from heapq import merge

@@ -1,7 +1,5 @@
 """Combines the task counters from all shards into statistics by task name and time interval."""
 
-from __future__ import annotations
-
 import time
 from array import array
 from collections import defaultdict

@@ -4,8 +4,6 @@ A task that expires or is dropped is not finalized if its queue has not had a wo
 that may be a delay queue. Only the history shows this later, because it lacks the task's removal.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Reads which steps, chords and errbacks depend on tasks that are still in the queues."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING

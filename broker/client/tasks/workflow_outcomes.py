@@ -1,7 +1,5 @@
 """Finds the workflows that still have a task in the queues."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 

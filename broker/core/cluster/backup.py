@@ -16,8 +16,6 @@ directories. A backup file is a sequence of these parts (`broker/backup/file_for
 `broker/backup/restored_state.py` builds the state of a new cluster.
 """
 
-from __future__ import annotations
-
 from typing import Final, TypeAlias
 
 import msgspec

@@ -3,8 +3,6 @@
 The counters are plain ints, so an increment takes only tens of nanoseconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, TypeVar

@@ -11,8 +11,6 @@ The sender periodically probes the broken link with an empty frame, so that the 
 the link recovers.
 """
 
-from __future__ import annotations
-
 from broker.core.cluster.cluster import Cluster
 from broker.core.cluster.peers import RemoteNode
 from broker.wire.peers import Detour, PeerFrame

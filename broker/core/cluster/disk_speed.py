@@ -12,8 +12,6 @@ continues. The write in progress then also counts toward the latency, and the di
 that write doesn't finish.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from statistics import median_low

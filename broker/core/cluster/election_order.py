@@ -1,7 +1,5 @@
 """Election timing: the order of candidates after a leader fails, and delays for slow disks."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Predicts when a node's disk or data file will be full, based on its growth in the last hour."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Sequence
 from statistics import median

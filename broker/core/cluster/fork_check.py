@@ -9,8 +9,6 @@ can let a term begin twice. So snapshot offers, and appends that follow an earli
 where and with which data the latest terms began.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 from zlib import crc32

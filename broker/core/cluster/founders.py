@@ -15,8 +15,6 @@ it does next:
 A mismatch could not be fixed later, because the settings are stored permanently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum
 

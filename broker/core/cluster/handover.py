@@ -15,8 +15,6 @@ A node gives up its shards in five situations:
   learn of new sessions and so cannot serve them. It resumes when it finds a leader again.
 """
 
-from __future__ import annotations
-
 from broker.core.cluster.cluster import Cluster
 from broker.core.cluster.election_order import timeouts_for_votes
 from broker.core.cluster.leadership import ShardLeadership

@@ -4,8 +4,6 @@ When a shard gets a new leader or a frame from its leader is lost, clients *resy
 their state to the shard so that it can resend anything that they have missed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from broker.protocol import Resync, encode_answer

@@ -9,8 +9,6 @@
 Elections themselves are implemented in `raftlog.raft`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from broker.core.cluster.cluster import Cluster

@@ -5,8 +5,6 @@ them later. The leaders of the other shards copy the limits from shard 0 through
 In-memory queues are not replicated, so they are updated immediately.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from broker.core.cluster.cluster import Cluster

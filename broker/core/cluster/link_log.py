@@ -1,7 +1,5 @@
 """Logs once when a peer becomes unreachable and once when it is reachable again."""
 
-from __future__ import annotations
-
 from broker.config import join_address
 from broker.core.cluster.cluster import Cluster
 from broker.core.cluster.peers import RemoteNode

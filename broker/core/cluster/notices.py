@@ -1,7 +1,5 @@
 """Problems of other nodes that are reported for as long as those nodes keep showing them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, Generic, NamedTuple, TypeVar
 

@@ -5,8 +5,6 @@ frame that cannot be sent is dropped, not retried. Its sequence number is consum
 detects the gap.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 

@@ -8,8 +8,6 @@ threshold. Levels affect which operations are admitted and which commands leader
 how a command is applied, so replicas cannot diverge.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto

@@ -10,8 +10,6 @@ A replica with incorrect state is worse than one that is down. A node stops only
 the voters agrees on a different state, so an audit can never cost a group its quorum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Plans the safe sequence of steps that moves a group's replicas to their target nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import NamedTuple, TypeAlias
 

@@ -4,8 +4,6 @@ A node's gauge is *outvoted* if a majority of each of its shards has clearly mor
 equal size therefore fill up together, and the best majority of a shard is never outvoted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from broker.core.cluster.cluster import Cluster

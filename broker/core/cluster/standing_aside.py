@@ -7,8 +7,6 @@ A node that stands aside applies no entries, so it never learns that its message
 they are what fills it, it asks to be rebuilt. See docs/internals/decisions.md.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

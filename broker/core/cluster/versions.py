@@ -15,8 +15,6 @@ ready for them:
     any other            a peer is below that level       the peer is ignored and asked to stop
 """
 
-from __future__ import annotations
-
 from broker.core.cluster.cluster import Cluster
 from broker.core.cluster.members.data_state import DataState, DataVerdict
 from broker.core.cluster.replica_moves import majority

@@ -3,8 +3,6 @@
 To Raft, a refused append or snapshot part is a lost message, which is sent again.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from itertools import accumulate

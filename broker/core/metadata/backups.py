@@ -5,8 +5,6 @@ warning, because it does not show whether the scheduled job works. Each job is t
 so that one machine's success cannot hide another's failure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Final
 

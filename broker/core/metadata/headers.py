@@ -8,8 +8,6 @@ If a field is None in the binding, the message must have that header with any va
 type and value must be equal by AMQP's rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

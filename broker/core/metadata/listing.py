@@ -1,7 +1,5 @@
 """Lists exchanges, bindings, policies and paused tasks for the `Inspect` operation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -5,8 +5,6 @@ When an earlier one is dropped, it ends all of that user's logins that expire no
 Those have usually expired already, and no clock is involved, so an ended login never returns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -22,8 +22,6 @@ All metadata is stored in shard 0, which is replicated to every node. In other s
 is empty.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeAlias
 

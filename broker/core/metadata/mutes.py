@@ -3,8 +3,6 @@
 Expiry needs no log entry: readers skip expired mutes, and the next change removes them.
 """
 
-from __future__ import annotations
-
 from broker.core.shard.contract import Context, Refusal
 from broker.errors import Code
 from broker.wire.base import convert_struct

@@ -1,7 +1,5 @@
 """The node list in shard 0: the cluster's members and the nodes that are joining or leaving."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import Enum
 

@@ -15,8 +15,6 @@ Glushkov automaton with one bit per character position, so matching takes time p
 name's length times the pattern's length.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field

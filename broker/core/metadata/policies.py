@@ -4,8 +4,6 @@ At most one policy applies to a queue or exchange: the matching policy with the 
 Ties are broken by policy name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from operator import itemgetter

@@ -4,8 +4,6 @@ Policies are not merged: only the first match applies. So a policy that was stor
 be shadowed by another one, or overridden by the arguments that a queue was declared with.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 

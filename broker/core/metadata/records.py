@@ -1,7 +1,5 @@
 """Records for declared exchanges, queues, bindings and policies, and their checkpoint format."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

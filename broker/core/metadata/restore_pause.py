@@ -4,8 +4,6 @@ It is stored as a pause of the task name `EVERY_TASK`, which no client can pause
 independent of all other pauses. It applies in every virtual host.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -7,8 +7,6 @@ if it has one.
 `VirtualHost.bound` indexes the same bindings by destination.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from operator import itemgetter

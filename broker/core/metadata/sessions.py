@@ -1,7 +1,5 @@
 """The session registry in shard 0, which records each session and the node that serves it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, KeysView
 from hmac import compare_digest
 

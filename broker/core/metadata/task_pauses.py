@@ -1,7 +1,5 @@
 """The paused task names of all virtual hosts, which are part of the topology."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from broker.core.shard.contract import Refusal

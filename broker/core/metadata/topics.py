@@ -4,8 +4,6 @@ A routing key is a sequence of words separated by dots; the empty key has no wor
 `*` matches exactly one word and `#` matches zero or more words.
 """
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 Words: TypeAlias = tuple[str, ...]

@@ -10,8 +10,6 @@ amq.headers and amq.match.
 A queue's name is resolved once; after that, the queue is identified by its ID.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from broker.core.metadata import headers as metadata_headers

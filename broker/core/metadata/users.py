@@ -5,8 +5,6 @@ turns security on or off. While security is on, clients must log in; while it is
 has full access, unless its node requires a login (see `broker.server.exposure`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final
 

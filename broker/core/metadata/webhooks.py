@@ -4,8 +4,6 @@ A message is stored before it is sent, and removed once the receiver has accepte
 therefore announces nothing twice, and resends an undelivered message with the same ID.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

@@ -13,8 +13,6 @@ queue. Once workers have used a quarter of the reserve, their messages are there
 that workflows finish.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

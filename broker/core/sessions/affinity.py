@@ -1,7 +1,5 @@
 """Client affinity: redirecting a client to the node that leads the shards it uses most."""
 
-from __future__ import annotations
-
 from broker.core.cluster.cluster import Cluster
 from broker.core.cluster.peers import RemoteNode
 from broker.core.sessions.handshake import SLOW_WRITE_US

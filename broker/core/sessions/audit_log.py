@@ -7,8 +7,6 @@ Rejected logins and operations are also recorded, up to 20 per second.
 Routine application traffic (declaring, publishing, consuming, locking and caching) is not recorded.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from datetime import datetime, timezone

@@ -1,7 +1,5 @@
 """Checks the names, prefetch windows and argument tables in operations against size limits."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The client-facing side of a node: incoming frames, sessions and outgoing responses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

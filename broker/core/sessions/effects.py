@@ -5,8 +5,6 @@ peer. A shard can also send commands to another shard, using the negative sessio
 The response then goes to the leader of the sending shard.
 """
 
-from __future__ import annotations
-
 from broker.core.cluster.cluster import Cluster
 from broker.core.sessions.notices import SessionNotifier
 from broker.core.sessions.operations import Operations

@@ -1,7 +1,5 @@
 """Creates a cluster's initial users, `admin` and `app`, and resets the admin password."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker import protocol as p

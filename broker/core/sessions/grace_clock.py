@@ -14,8 +14,6 @@ connect all the time. `SessionExpiry` limits the pauses for reconnect storms to
 `grace_pause_ms_max` per grace period. The pause for an outage has no limit.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final

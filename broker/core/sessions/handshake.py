@@ -7,8 +7,6 @@ receives `Welcome`. If the request is rejected or times out, the connection is d
 The node then hosts the session until it ends or the client resumes it on another node.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from hmac import compare_digest

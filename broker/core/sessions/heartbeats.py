@@ -5,8 +5,6 @@ heartbeats are spread over several ticks, which keeps loop iterations short and 
 clients on a machine at the same time.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

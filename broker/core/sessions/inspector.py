@@ -1,7 +1,5 @@
 """Handles cluster-wide `Inspect` requests, which gather statistics from all nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, get_args

@@ -7,8 +7,6 @@ After 10 different wrong passwords in a minute, further logins for that user fro
 wait and retry. Passwords that this node has already verified bypass the throttle.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

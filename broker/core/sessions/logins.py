@@ -14,8 +14,6 @@ Clients with the same credentials share one check, so a thousand workers that co
 a single hash.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ incomplete. Clients that only publish or wait for results are not logged, becaus
 behind and a Celery worker ends many such processes each time it stops.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Reacts to the metadata shard's entries, which are applied on every node."""
 
-from __future__ import annotations
-
 from broker.core.cluster.limits import LimitPropagator
 from broker.core.sessions.expiry import SessionExpiry
 from broker.core.sessions.first_admin import FirstAdmin

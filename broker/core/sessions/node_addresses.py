@@ -5,8 +5,6 @@ after it connected. `Welcome` lists all nodes known so far, which just after sta
 this one. Whenever a node joins, leaves or moves, the next heartbeat carries the full list again.
 """
 
-from __future__ import annotations
-
 from broker.core.cluster.cluster import Cluster
 from broker.core.sessions.sessions import ClientLink
 

@@ -1,7 +1,5 @@
 """Delivers notifications to sessions on this node or on a peer."""
 
-from __future__ import annotations
-
 from broker.core.cluster.cluster import Cluster
 from broker.core.cluster.peers import RemoteNode
 from broker.core.sessions.sessions import LocalSessions

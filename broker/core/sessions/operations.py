@@ -6,8 +6,6 @@ each step. If the node's copy of the topology may be out of date, it waits for t
 and routes the operation again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any, Final

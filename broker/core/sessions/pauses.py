@@ -5,8 +5,6 @@ may be missing: nodes keep only recent records, a node may be down, and pausing 
 leaves no such record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 

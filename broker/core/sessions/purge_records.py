@@ -3,8 +3,6 @@
 A large purge takes thousands of steps, whose records would displace all other recent records.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

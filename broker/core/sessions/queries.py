@@ -16,8 +16,6 @@ any writes are in progress, a search is followed by a pause, and otherwise by th
 Identical searches are served together, and a query that is resent while it waits is served once.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from dataclasses import dataclass

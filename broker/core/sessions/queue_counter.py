@@ -3,8 +3,6 @@
 Each queue's counts are consistent, but different queues may be counted at different log indexes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 

@@ -4,8 +4,6 @@ A response from the metadata shard is held until this node has applied the corre
 that the client's next operation sees the change.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from broker.core.cluster.cluster import Cluster

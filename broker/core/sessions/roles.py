@@ -4,8 +4,6 @@ A session has the role of its user in its virtual host. A session that needs no 
 highest role.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, get_args
 

@@ -13,8 +13,6 @@ Each service declares the types that these hooks handle. The node never calls a 
 does not override.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, ClassVar, Concatenate, ParamSpec, TypeAlias, TypeVar

@@ -1,7 +1,5 @@
 """A per-user session quota, which keeps one user from exhausting the cluster's sessions."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker.core.cluster.cluster import Cluster

@@ -12,8 +12,6 @@ adds only node-local state, such as unsent responses and operations that are wai
 responses.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Unlike a search, a step is not followed by a pause on a busy node: it is shorter
 waiting for the whole job with a timeout.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 

@@ -5,8 +5,6 @@ them. The callbacks are ready once this node has applied the log up to the retur
 is no leader or the response is lost, `retry_reads` queues them for another request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TypeAlias
 

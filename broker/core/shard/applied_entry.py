@@ -1,7 +1,5 @@
 """The result of applying one log entry to a shard."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

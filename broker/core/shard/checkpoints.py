@@ -10,8 +10,6 @@ or by their size, which bounds disk usage. Deep queues make the state large, how
 are also limited to a fraction of the log's write volume, as long as the replay stays short.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple

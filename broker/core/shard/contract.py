@@ -1,7 +1,5 @@
 """The interface between a shard and the state machines of its services."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

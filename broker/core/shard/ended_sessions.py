@@ -5,8 +5,6 @@ them again in a new session, and names the earlier attempts. Keeping what the sh
 for retries makes that safe, at no cost for any other publish.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterable

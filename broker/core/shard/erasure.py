@@ -7,8 +7,6 @@ Each write is valid by itself and of a kind that a running node also makes, so t
 interrupted anywhere. The caller must persist each write before it takes the next one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, TypeAlias
 

@@ -18,8 +18,6 @@ can take hours. In that case the state machines report the entries of consumed m
 second sweep step examines those entries.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Container, Iterable

@@ -3,8 +3,6 @@
 The output is identical to what msgspec would produce in a single call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import Any, Final

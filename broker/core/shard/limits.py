@@ -1,7 +1,5 @@
 """Resource limits, which are replicated so that all replicas enforce the same values."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -9,8 +9,6 @@ step per tick. It therefore adds little latency, and a node with many shards doe
 their checkpoints at the same time.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from enum import IntEnum

@@ -6,8 +6,6 @@ session ends. Each queue has a length limit in case it is not consumed, and mess
 limit are dropped.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from typing import ClassVar, Protocol

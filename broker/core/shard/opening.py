@@ -1,7 +1,5 @@
 """Builds a node's shards from their storage and the node's `Config`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from broker.config import Config, raft_id

@@ -13,8 +13,6 @@ caches the response until the client's *floor* passes it. The floor, which every
 the lowest sequence number that the client is still waiting for.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Per-session deduplication state in a shard: applied operations and their cached responses."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias

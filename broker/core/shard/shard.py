@@ -10,8 +10,6 @@ Clients are notified of the new leader, and report the messages they have in fli
 responses they are missing.
 """
 
-from __future__ import annotations
-
 import io
 from collections import OrderedDict
 from collections.abc import Callable, Iterator

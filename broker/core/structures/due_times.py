@@ -9,8 +9,6 @@ Both orders are packed, so an entry takes 32 bytes in memory and in a checkpoint
 stores both, because copying a million entries is nearly free whereas sorting them takes a second.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterator
 from heapq import heappop, heappush

@@ -1,7 +1,5 @@
 """Estimates the timestamp of a log entry from its index, using a bounded number of samples."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 

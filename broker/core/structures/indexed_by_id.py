@@ -1,7 +1,5 @@
 """A dictionary of messages that also supports range queries."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable
 from typing import Any, TypeVar

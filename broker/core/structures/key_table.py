@@ -16,8 +16,6 @@ Expired entries are found by scanning the chunks that may contain any. This avoi
 time index, which every write would have to update.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections import Counter

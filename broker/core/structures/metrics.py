@@ -1,7 +1,5 @@
 """Helpers for Prometheus metrics: a duration histogram and labeled metric families."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

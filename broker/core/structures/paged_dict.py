@@ -4,8 +4,6 @@ A plain dict of 250,000 items stalls for tens of milliseconds when it grows or i
 mapping stores its items in small pages, so no operation touches all of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 from typing import Final

@@ -15,8 +15,6 @@ A checkpoint reads the chunks while the set stays in use, so a captured chunk is
 first change.
 """
 
-from __future__ import annotations
-
 import sys
 from array import array
 from bisect import bisect_left, bisect_right

@@ -4,8 +4,6 @@ OpenSSL builds the chain, so certificates that merely share a file with it are i
 peer and HTTP ports all present the same chain.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterator
 from contextlib import suppress

@@ -8,8 +8,6 @@ The node validates the certificate with in-memory handshakes against itself, onc
 once as a peer.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 import time

@@ -22,8 +22,6 @@ chooses the address to evict from, and a connection that is not waiting for a re
 first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -8,8 +8,6 @@ also blocks the node's event loop for a long time, so large messages are admitte
 while other clients are active.
 """
 
-from __future__ import annotations
-
 import math
 from asyncio import AbstractEventLoop, TimerHandle
 from typing import Final

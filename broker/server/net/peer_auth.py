@@ -11,8 +11,6 @@ disconnects.
 Proofs are required only while security is on or required. Otherwise every peer is trusted.
 """
 
-from __future__ import annotations
-
 import hmac
 import time
 from collections.abc import Callable

@@ -12,8 +12,6 @@ A new connection is untrusted: it may send only small messages and may be evicte
 trusted once it has a session, or has sent the cluster ID or a proof of membership.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import logging

@@ -4,8 +4,6 @@ uvloop's `add_reader` drops a socket after a reset even if it still has unread d
 lose a client's last messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import socket

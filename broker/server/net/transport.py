@@ -13,8 +13,6 @@ If the node has a certificate, peer links use TLS and carry the node's proof of 
 older versions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import Callable

@@ -5,8 +5,6 @@ from other addresses can therefore still connect, and so can the newest connecti
 address.
 """
 
-from __future__ import annotations
-
 import resource
 import socket
 from collections.abc import Collection, Iterator

@@ -10,8 +10,6 @@
 The switch consists of renames, so it copies nothing and can be repeated after a crash at any point.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

@@ -3,8 +3,6 @@
 The command repeats a request until it has a response that is not `is_pending`.
 """
 
-from __future__ import annotations
-
 from typing import Final, TypeAlias
 
 import msgspec

@@ -1,7 +1,5 @@
 """Describes a node's stored data, so that a recovery can choose each shard's best replica."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Responds to a recovery's requests while the node runs or waits for a rebuild."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

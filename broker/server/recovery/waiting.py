@@ -1,7 +1,5 @@
 """Keeps a node that waits for a rebuild reachable, because all other nodes may be waiting too."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

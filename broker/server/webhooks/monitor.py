@@ -3,8 +3,6 @@
 The event loop only schedules the work. Checks, schedule scans and requests run in threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Sends the requests for one URL, with retries, and records their outcomes in shard 0."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

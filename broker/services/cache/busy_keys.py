@@ -1,7 +1,5 @@
 """Tracks busy cache keys: the write in progress and the reads and writes queued behind it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field

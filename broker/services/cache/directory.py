@@ -17,8 +17,6 @@ at step 3 are proposed together with the first write.
 `broker.services.cache.service` explains why the protocol is safe.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple

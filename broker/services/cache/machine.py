@@ -12,8 +12,6 @@ Keys never expire through the passage of time alone. The leader first invalidate
 expired key and then removes it with a `CacheExpire` command.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator
 from itertools import islice, takewhile

@@ -4,8 +4,6 @@ The sum over all nodes is the cluster total, except briefly after a leader chang
 is an exception: a session that has copies from several nodes is counted by each.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ An ended session keeps its keys until its lease has expired too, because its cli
 that the session has ended and may keep reading. Ownership from an earlier epoch is invalid.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 

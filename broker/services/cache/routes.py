@@ -9,8 +9,6 @@
   queries.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any, Final, TypeAlias
 

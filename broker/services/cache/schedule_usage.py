@@ -4,8 +4,6 @@ Schedule entries are hashed into cached values (see `broker.client.schedule_stor
 value is the first to reject one. Sizes are not part of the state, and are read from the log.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker.core.shard.shard import Shard

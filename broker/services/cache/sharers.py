@@ -13,8 +13,6 @@ has recorded, but never more. If the leader has recorded too many, it invalidate
 session's copies and keeps tracking them until the session acknowledges.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple

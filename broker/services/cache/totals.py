@@ -1,7 +1,5 @@
 """Aggregates the cache statistics of all nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Read-only queries for inspecting caches, served by the leader of each key's shard."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

@@ -14,8 +14,6 @@ A block that lacks the fingerprint of a search term cannot contain the term. Fal
 in one of several thousand blocks and cost only an unnecessary read.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -12,8 +12,6 @@ Suspects are not checkpointed and no command depends on them. A restarted node l
 at their next crash.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import Final, TypeAlias

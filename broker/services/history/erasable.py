@@ -4,8 +4,6 @@ A history search finds words by their fingerprints, which do not cover traceback
 messages. An erasure must not miss those, so a search for text reads every block instead.
 """
 
-from __future__ import annotations
-
 import zlib
 from bisect import bisect_left
 from collections import Counter

@@ -5,8 +5,6 @@ most. A block that has nothing left to erase is skipped, which makes it safe for
 start the oldest pending erasure again.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 See `broker.wire.erasure` for the protocol, and `eraser.py` for the leader's part.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import Final, TypeAlias
 

@@ -5,8 +5,6 @@ are fetched from the shards' leaders. Only checksums are kept. A collision, or a
 has been deleted since, merely retains a run that is not needed.
 """
 
-from __future__ import annotations
-
 import zlib
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence

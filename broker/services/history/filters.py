@@ -1,7 +1,5 @@
 """Matches task history rows and block summaries against a search filter."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, cached_property, partial
 

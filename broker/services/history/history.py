@@ -10,8 +10,6 @@ see `retention.py`. Row numbers never change: an erased row stays as an empty pl
 thin block lists the numbers of its rows.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable

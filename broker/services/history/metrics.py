@@ -3,8 +3,6 @@
 The counters are replicated shard state, so they survive failovers and full cluster restarts.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Final

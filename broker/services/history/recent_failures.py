@@ -4,8 +4,6 @@ Like `RecentRetries`, this is not checkpointed and no command depends on it. Wit
 names the last error instead of the most frequent cause, and needs more successes to clear.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter, OrderedDict
 from dataclasses import dataclass, field

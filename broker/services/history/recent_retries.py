@@ -4,8 +4,6 @@ The counts are not checkpointed and no command depends on them, so replicas need
 restarted node rebuilds them within a few minutes.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from broker.services.history.statistics import SHARD_NAMES_MAX

@@ -5,8 +5,6 @@ slices in the background and are not replicated. A period without one is answere
 so rollups change only the cost of an answer.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Deterministic code must not read a clock, so a step is limited by counting units
 One unit corresponds to about a microsecond.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """The task and worker section of a node's status, for one shard."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """A single step of reading a shard's task statistics, from the newest slices backward."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import Final
 

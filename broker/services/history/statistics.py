@@ -9,8 +9,6 @@ the state holds only their positions, so that the state does not grow with the n
 and slices.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import cached_property
 from typing import Final, TypeAlias

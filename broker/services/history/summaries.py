@@ -8,8 +8,6 @@ Eviction is by age instead of by last use, because a search that is larger than 
 otherwise evict each summary just before the next search needs it.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ have failed. Its warning may clear earlier; see `Trend.has_recovered`.
 Everything is derived from the 10-second slices using only integer arithmetic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import reduce
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@ in once that task is finalized.
 A worker that consumes from several shards appears in each, with the tasks that it had there.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from heapq import nsmallest

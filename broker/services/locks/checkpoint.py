@@ -8,8 +8,6 @@ strings:
     wait    session, lease, agent, mode, request, since_ms, deadline_ms, delay_ms, note   in order
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from operator import attrgetter

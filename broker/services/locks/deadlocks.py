@@ -15,8 +15,6 @@ are examined. Each lock's queue is scanned with a few cursors that only move for
 linear in the number of holds and waits reached.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias

@@ -8,8 +8,6 @@ The last token is part of the replicated state, so tokens keep increasing across
 and snapshots.
 """
 
-from __future__ import annotations
-
 from broker.core.shard.contract import Context
 from broker.services.locks.deadlocks import CycleLink, cycle_report, find_cycle, member_of
 from broker.services.locks.lapses import Lapses

@@ -11,8 +11,6 @@ of these causes:
 - It isn't real, because the shards reported their parts at different times.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TypeAlias
 

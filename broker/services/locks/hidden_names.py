@@ -7,8 +7,6 @@ A page's cursor is a name too, and both it and a prefix would let a client searc
 character at a time. The node therefore keeps the real cursors, and returns references to them.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial

@@ -3,8 +3,6 @@
 A holder that was only cut off can thus find out that it had the lock to itself after all.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final, TypeAlias

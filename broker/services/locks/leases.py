@@ -1,7 +1,5 @@
 """Lock lease renewal and expiry, which the leader of each shard tracks with its own clock."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from typing import Final, TypeAlias

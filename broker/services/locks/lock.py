@@ -7,8 +7,6 @@ All holders of a lock use the same mode. Most locks have one holder and no waite
 such locks allocate no containers.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field

@@ -13,8 +13,6 @@ it (`LeaseExpire`). Ending a session doesn't release its locks, because the clie
 that the session has ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 The sum over all nodes is the cluster total, except briefly after a leader change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial

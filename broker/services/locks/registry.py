@@ -14,8 +14,6 @@ For almost all owners, `is_awaited` cheaply proves that no other owner is waitin
 wait by such an owner cannot create a cycle, so the deadlock search is skipped.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Executes lock commands: acquire, convert, release, cancel and break."""
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from broker.core.shard.contract import Refusal

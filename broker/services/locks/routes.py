@@ -12,8 +12,6 @@ domain in which it starts. The node requests a full page from that shard and a s
 each of the others. If a shard has more locks than were requested, the page ends at that point.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -8,8 +8,6 @@ until stale entries are the majority. The heaps are derived from the waits and l
 not part of the replicated state.
 """
 
-from __future__ import annotations
-
 from heapq import heapify, heappop, heappush
 
 from broker.services.locks.lock import LockEntry, Wait

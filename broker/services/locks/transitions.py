@@ -13,8 +13,6 @@ The lock's state determines which event a request becomes:
 Using one name as both a semaphore and an ordinary lock is rejected before the table is consulted.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 A page ends when it reaches any of three limits: locks returned, locks examined, or total text size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice, takewhile
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 The state is canonical: queues that behave identically have equal states.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

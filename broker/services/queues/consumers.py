@@ -11,8 +11,6 @@ A queue's `Rotation` contains the consumers that have free prefetch capacity:
 If all consumers have the same priority, there is only one rank.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Rewrites messages that are dead-lettered or moved to another queue."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 import msgspec

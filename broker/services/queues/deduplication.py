@@ -1,7 +1,5 @@
 """Detects duplicate messages in a queue by their publisher-assigned deduplication ids."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

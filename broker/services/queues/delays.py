@@ -1,7 +1,5 @@
 """Tracks a queue's scheduled messages, which become ready at their due time."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from broker.core.structures.due_times import DueTimes

@@ -3,8 +3,6 @@
 This runs for every queue in a status, so it reads only counters and never visits messages.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Names the tasks in each virtual host's `celery.lost`, for its health warning."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Final
 

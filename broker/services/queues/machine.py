@@ -1,7 +1,5 @@
 """The replicated state machine for one shard's queues."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterator, Mapping
 from itertools import chain, repeat

@@ -14,8 +14,6 @@ Most messages have none of these attributes. `MessageAttributes` has the followi
     seen        deduplication ids; see `deduplication.py`
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field

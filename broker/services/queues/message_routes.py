@@ -1,7 +1,5 @@
 """Plans operations on individual messages and routes them to the shards that store them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias

@@ -1,7 +1,5 @@
 """Prometheus metrics for queues: node-wide counters, and gauges for the largest queues."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from heapq import nlargest

@@ -5,8 +5,6 @@ also remove the tasks of `keep_failed`, so the shard's leader finds these messag
 reason and removes the oldest. Its index is not replicated: a new leader reads the queue again.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final

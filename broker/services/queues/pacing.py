@@ -10,8 +10,6 @@ is answered. It is skipped instead, and the client is asked to attach again. Unt
 keeps holding back the later deliveries that it has.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

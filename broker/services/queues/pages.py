@@ -1,7 +1,5 @@
 """Read-only, paginated access to the messages in a queue."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 from heapq import nsmallest

@@ -5,8 +5,6 @@ excluding `next`. A message is retained until it has arrived, even if its queue 
 because its body is still read from this shard's log.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator
 from dataclasses import dataclass, field

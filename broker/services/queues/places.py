@@ -1,7 +1,5 @@
 """Finds where a queue is stored: on a shard, or in memory on the owning session's node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from broker.core.cluster.cluster import Cluster

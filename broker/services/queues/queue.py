@@ -23,8 +23,6 @@ exception is when more messages have expired than one step may remove, in which 
 suspended until they are all removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The parts of a queue that move no messages: consumers, idle expiry and deduplication."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator
 from dataclasses import dataclass, field

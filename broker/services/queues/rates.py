@@ -7,8 +7,6 @@ The shard leader keeps these counts outside the replicated state, so they restar
 leader change.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias

@@ -15,8 +15,6 @@ A checkpoint reads `ids` in pieces while the queue stays in use, so the captured
 array never changes. The newest ids are copied instead, so that they can still be removed in place.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator

@@ -18,8 +18,6 @@ or message that arrives before `Retire` keeps the queue alive. After `Retire`, t
 to exist.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A node's queue service, which handles publishes, deliveries, acknowledgements and metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterator
 from typing import Any, get_args
 

@@ -1,7 +1,5 @@
 """The state of one shard's queues: the queues, each session's consumers, and due times."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

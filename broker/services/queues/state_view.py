@@ -1,7 +1,5 @@
 """Read-only queries on the replicated state of one shard's queues."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from itertools import chain, repeat
 

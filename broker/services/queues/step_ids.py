@@ -7,8 +7,6 @@ has its newest `GENERATION_STEPS` IDs of the last `GENERATION_MS`, and never mor
 number or age. Unlike a deduplication ID, a step is never rejected for lack of space.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A compact mapping from 64-bit numbers to Celery task IDs."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from uuid import UUID

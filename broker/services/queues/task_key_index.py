@@ -5,8 +5,6 @@ ascending order, and their fingerprints in a separate array that a lookup scans.
 messages, a lookup scans 250 bytes and returns one id of another key.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections import deque

@@ -5,8 +5,6 @@ entries that are not indexed yet. Publishing and restarting therefore never wait
 results do not depend on how far it has come.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Iterator

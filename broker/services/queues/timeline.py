@@ -5,8 +5,6 @@ The events appear in this order:
     died (in earlier queues), published, scheduled, due, delivered, died, current state
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

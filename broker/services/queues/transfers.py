@@ -21,8 +21,6 @@ other node could retry them. An unroutable dead letter from a memory queue is di
 unroutable moved message returns to its queue.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, TypeAlias

@@ -3,8 +3,6 @@
 The message retains its exchange and routing key, so that it can be redriven once a binding exists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -5,8 +5,6 @@ bytes read or characters rendered is reached. An empty page can therefore have a
 starts after the last message scanned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime

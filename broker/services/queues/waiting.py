@@ -7,8 +7,6 @@ attributes    due times, expiry times and more (see `message_attributes.py`); us
 For most messages, the queue stores only the id.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The checkpoint format of the result store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import msgspec

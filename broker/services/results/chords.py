@@ -13,8 +13,6 @@ part that it reported. If the session ends before the chord does, the claim is r
 the next caller that reports a part, even a duplicate.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import insort
 from collections.abc import Iterable, Iterator

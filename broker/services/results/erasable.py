@@ -5,8 +5,6 @@ found by hashing the IDs in the value. This also restricts the search to one vir
 data names its own key instead.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ therefore be listed once one of its parts has arrived, and hashing the name prov
 to the caller's virtual host.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker.core.shard.shard import Shard

@@ -7,8 +7,6 @@
 All numbers are little-endian.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 KEY_BYTES: Final = 15

@@ -5,8 +5,6 @@ bytes for each. A key's digest includes its virtual host. Keys and chord groups 
 namespaces.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Any, Final, TypeAlias, get_args

@@ -1,7 +1,5 @@
 """A node's result service, which handles task results, counters and chords."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable
 from functools import partial

@@ -9,8 +9,6 @@ lost, the client receives a `Resync` or a `Welcome`. It then resends all of its 
 shard and receives the current values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from itertools import islice

@@ -1,7 +1,5 @@
 """Has a thread of each worker take turns in the search for abandoned chords."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from typing import Any, Final

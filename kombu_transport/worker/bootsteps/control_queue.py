@@ -4,8 +4,6 @@ Celery names the queue after the worker. Replicas would then share it, so that a
 only one of them, or with Celery 5.7 lock each other out, as would a killed predecessor.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import secrets

@@ -5,8 +5,6 @@ of the fleet: 500 workers would cause 125,000 deliveries per second. Each heartb
 interval to the next one, from which other workers and monitors compute when a worker is lost.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The bootstep that `keep_failed` adds. With `safe_defaults`, it works with any broker."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery import bootsteps

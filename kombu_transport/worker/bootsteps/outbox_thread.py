@@ -1,7 +1,5 @@
 """Runs the outbox sweeper in a thread of each worker whose application has an outbox."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Lets a bootstep start after others without adding those that the application has removed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -7,8 +7,6 @@ Here, each part leaves a mark before it is counted. One that finds its mark flag
 counter may then be too high, so that the chord also waits until every part has a result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import Any

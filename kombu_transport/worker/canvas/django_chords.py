@@ -8,8 +8,6 @@ renaming it, and deletes it after sending the body. If its process dies, the par
 and finds its claim, whose count is a nonce that deduplicates the body. No step holds a lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial, wraps
 from secrets import randbits

@@ -1,7 +1,5 @@
 """Keeps a failed chord repairable if its body is a group."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import Any

@@ -6,8 +6,6 @@ like that of an operator's retry. A chord with errbacks stays failed, because th
 the work of its other parts.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any, NamedTuple
 

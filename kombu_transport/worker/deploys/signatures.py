@@ -1,7 +1,5 @@
 """Determines which calls a worker's code accepts, without running a task."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from hashlib import blake2b

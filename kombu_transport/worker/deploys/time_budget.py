@@ -5,8 +5,6 @@ a new run would restart it, so such a task never yields. Celery 5.7 copies the a
 into every task and message, so explicit limits are recorded where they are given.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Mapping

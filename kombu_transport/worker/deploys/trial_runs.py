@@ -7,8 +7,6 @@ when it returns. It cannot be declined directly, because it may have been acknow
 Each call gets its own trial, because a hook can fail for one tenant, or only temporarily.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import wraps

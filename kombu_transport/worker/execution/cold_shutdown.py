@@ -7,8 +7,6 @@ process whose result exceeds its pipe, as a failure's traceback can, is then kil
 the message, and Celery waits forever for the rest.
 """
 
-from __future__ import annotations
-
 import _thread
 import logging
 import os

@@ -1,7 +1,5 @@
 """Keeps a dead process from making the prefork pool resend its task, hang or crash."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from threading import RLock

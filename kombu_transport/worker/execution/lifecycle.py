@@ -1,7 +1,5 @@
 """The state that a worker uses to track its tasks: its finalizer, crash counter and recent runs."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Adapts a worker's task channel to its pool and its prefetch settings."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Gives tasks the tracked request class, and connects their requests to the pool and finalizer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial

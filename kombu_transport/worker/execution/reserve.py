@@ -5,8 +5,6 @@ one has waited too long, the worker returns its reserve, and takes a task only f
 with `worker_disable_prefetch`. That costs round trips, so it reserves again when runs are short.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, Final
 

@@ -10,8 +10,6 @@ to keep their place in the order, or so that they can be returned with the `Rese
 Any thread may report to the gate, which passes tasks to the pool from the worker's loop.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -4,8 +4,6 @@ A task that has returned still counts as running while it waits to store its res
 main process is too blocked to read its outcome.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import wraps

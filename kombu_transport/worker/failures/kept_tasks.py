@@ -7,8 +7,6 @@ finalizer publishes the dead letter before it settles the message.
 The payload is copied without decoding its body, which would decompress it or break its signature.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple

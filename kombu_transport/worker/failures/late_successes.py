@@ -8,8 +8,6 @@ If a chord has counted the loss as a failure, the task stays kept until its part
 repaired the chord.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable

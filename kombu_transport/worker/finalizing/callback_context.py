@@ -1,7 +1,5 @@
 """The context in which a worker's own threads run a task's callbacks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any

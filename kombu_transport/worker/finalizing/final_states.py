@@ -4,8 +4,6 @@ Such a run stores `STARTED`, its progress or `RETRY`. If an earlier run has alre
 retry or replacement, queues drop the new one, so nothing would store the final state again.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import wraps

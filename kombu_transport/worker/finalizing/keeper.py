@@ -4,8 +4,6 @@ A lost task stays in flight until it is kept, so an outage or a full disk only d
 worker stops in the meantime, the next one finalizes and keeps the task.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

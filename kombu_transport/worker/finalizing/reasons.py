@@ -1,7 +1,5 @@
 """The reasons for finalizing a task, and the outcome that each gives to a task without another."""
 
-from __future__ import annotations
-
 from enum import Enum
 from functools import partial
 from typing import Final, NamedTuple

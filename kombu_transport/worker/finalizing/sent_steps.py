@@ -4,8 +4,6 @@ Celery sends that step before it stores the result, and a task without errbacks 
 between. If it were kept as lost, its retry would run the rest of the chain a second time.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Inspects the coroutine of a worker's async task: where it is, and whether it is stuck."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Derives from a task's statistics how long a run may take before it is reported as hung."""
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final, NamedTuple
 

@@ -7,8 +7,6 @@ A decision is a generator that yields each `Read` and receives its answer, becau
 order of reads matter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from enum import Enum, auto
 from typing import Any, Final, TypeAlias, TypeVar

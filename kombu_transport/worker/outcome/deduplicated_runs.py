@@ -4,8 +4,6 @@ If the task's stored state is `SUCCESS`, Celery's tracer returns without countin
 and sends its successors again unless the result lists them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import Any

@@ -1,7 +1,5 @@
 """What `decision` is told about a task, what it can ask for, and what it returns."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 

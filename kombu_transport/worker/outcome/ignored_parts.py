@@ -1,7 +1,5 @@
 """Notes in a chord's watch that a part has raised `Ignore`, without which no sweep fails it."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 from typing import Any

@@ -8,8 +8,6 @@ A retry's message does not have the body, so each part that fails stores it in a
 with a field for its own position.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from contextlib import suppress

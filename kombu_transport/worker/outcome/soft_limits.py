@@ -7,8 +7,6 @@ After the tracer, it would interrupt the pool's report of the result, which lose
 corrupts its pipe. The message would then stay in flight, or the worker would crash.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Iterator

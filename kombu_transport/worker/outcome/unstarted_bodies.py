@@ -3,8 +3,6 @@
 Calling an `async def` function or a generator function only creates an object.
 """
 
-from __future__ import annotations
-
 import inspect
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final

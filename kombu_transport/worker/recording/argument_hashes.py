@@ -5,8 +5,6 @@ node, because it has the decoded arguments and the task's `ArgumentPolicy`, and 
 single thread would be the bottleneck. Masked arguments are left out.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Recognizes the exceptions that a task declares with Celery's `throws` option."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

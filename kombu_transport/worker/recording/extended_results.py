@@ -1,7 +1,5 @@
 """Keeps `result_extended` from failing a task whose arguments the result serializer rejects."""
 
-from __future__ import annotations
-
 from copy import copy
 from functools import wraps
 from typing import Any

@@ -5,8 +5,6 @@ flight. It also raises a fence, below which the cluster discards unfinished stat
 has a higher fencing token, so it can report progress again. See `PutResult`.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from celery import states

@@ -1,7 +1,5 @@
 """Determines whether an erasure can search and delete the result of a run."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery.backends.base import DisabledBackend

@@ -1,7 +1,5 @@
 """Applies a task's `ArgumentPolicy` to the error and the message of a run."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

@@ -3,8 +3,6 @@
 The pool returns only a successful run's `repr` and its duration, so the duration has the mark.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import wraps

@@ -4,8 +4,6 @@ Applications do that to store a failure with their own data, which Celery would 
 process that ran the task knows what it stored, so the exception carries that to the main process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

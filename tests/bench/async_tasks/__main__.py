@@ -21,8 +21,6 @@ Contenders:
 Dramatiq and Taskiq are optional: `.venv/bin/pip install dramatiq taskiq-redis`.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """The task for Celery, with `async_task` or with `asyncio.run()`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The task as an async actor of Dramatiq, with the default middleware."""
 
-from __future__ import annotations
-
 import dramatiq
 from dramatiq.brokers.redis import RedisBroker
 from dramatiq.middleware import AsyncIO

@@ -5,8 +5,6 @@
 /until/N  responds when that count has reached N
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """Starts the HTTP server, the producers and the workers."""
 
-from __future__ import annotations
-
 import select
 import socket
 import subprocess

@@ -8,8 +8,6 @@ glibc caches up to 240 KiB of freed memory per thread, and 200 threads fill thos
 That would hide a leak, so they are off unless GLIBC_TUNABLES is set, even to an empty string.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A task that shares an HTTP client and an asyncpg pool, and that sometimes fails or retries."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from typing import Any

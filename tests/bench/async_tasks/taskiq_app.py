@@ -1,7 +1,5 @@
 """The task for Taskiq, on Redis streams, because its other Redis brokers do not acknowledge."""
 
-from __future__ import annotations
-
 import asyncio
 
 from taskiq_redis import RedisAsyncResultBackend, RedisStreamBroker

@@ -3,8 +3,6 @@
 As a script, each application publishes `TASKS` tasks.
 """
 
-from __future__ import annotations
-
 import os
 from functools import cache
 from typing import Any

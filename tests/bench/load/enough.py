@@ -5,8 +5,6 @@
 A fixed duration would be unreliable, because startup time depends on the machine.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

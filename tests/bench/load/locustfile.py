@@ -22,8 +22,6 @@ machines must be synchronized. Locust runs users as greenlets, so this also exer
 under gevent.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import struct

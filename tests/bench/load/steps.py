@@ -5,8 +5,6 @@
 Prints a summary line after each step. Locust's web UI charts the same data.
 """
 
-from __future__ import annotations
-
 from locust import LoadTestShape
 
 STEP_S = 20.0

@@ -1,7 +1,5 @@
 """Smoke test that runs Locust headless against a real cluster for a few hundred messages."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -16,8 +16,6 @@ fill up first.
 The exit code is 1 if an operation failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import tempfile

@@ -1,7 +1,5 @@
 """The Celery application of the benchmark. Its worker takes the broker URL from `BENCH_URL`."""
 
-from __future__ import annotations
-
 import os
 
 from celery import Celery

@@ -1,7 +1,5 @@
 """Fills a node with data, and grows it from one size to the next."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing

@@ -3,8 +3,6 @@
 The dashboards run in another process, so that they do not compete for the application's GIL.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import threading

@@ -1,7 +1,5 @@
 """Measures the node while it is filled, while it serves an operation, and while it restarts."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from contextlib import suppress

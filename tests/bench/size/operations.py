@@ -1,7 +1,5 @@
 """The operations that the benchmark measures: read routes, Celery calls and commands."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

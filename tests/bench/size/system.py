@@ -1,7 +1,5 @@
 """The system under test: one node, one idle worker and an application."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Checks that the size benchmark can call every read route, and fills the node as it reports."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 

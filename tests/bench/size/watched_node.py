@@ -10,8 +10,6 @@ which includes HTTP handlers and every other callback, and overstates an iterati
 This file is run as a script, and imports nothing from `tests`, so that it works with any release.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

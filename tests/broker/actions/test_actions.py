@@ -1,7 +1,5 @@
 """Tests that one action definition yields its CLI command, HTTP route and audit record."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """Tests that the keys in each command's JSON output are stable, because scripts use them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from contextlib import nullcontext

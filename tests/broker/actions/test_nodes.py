@@ -1,7 +1,5 @@
 """Tests for the plans and requests of the actions that change cluster membership."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

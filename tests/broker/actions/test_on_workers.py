@@ -1,7 +1,5 @@
 """Tests for deciding whether a task that a worker has received is running."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker.actions.tasks.task_list.on_workers import classify, classify_sessions, position_of

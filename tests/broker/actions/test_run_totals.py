@@ -1,7 +1,5 @@
 """Tests for the cache behind the task list's counts of failed and succeeded runs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any

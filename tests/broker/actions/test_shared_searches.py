@@ -1,7 +1,5 @@
 """Tests for sharing the results of slow searches."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that printed commands are quoted so that they can be pasted into a shell."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

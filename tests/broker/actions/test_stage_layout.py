@@ -1,7 +1,5 @@
 """Tests of the limits of a workflow's layout, and of records that contradict each other."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for parsing absolute and relative times such as `2h` or `yesterday 8:00`."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

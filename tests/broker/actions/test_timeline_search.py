@@ -1,7 +1,5 @@
 """Tests for the binary search with which a timeline skips old messages in a long queue."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 
 from hypothesis import given

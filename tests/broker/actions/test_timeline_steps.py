@@ -1,7 +1,5 @@
 """Tests of the layout of later steps, for message bodies that Celery would not send."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 A timeline reads messages before runs, so a message may be settled between the two reads.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from broker.actions.tasks.timeline.traces import Trace, is_settled

@@ -1,7 +1,5 @@
 """Tests for the terminal output of a tree of tasks."""
 
-from __future__ import annotations
-
 from broker.actions.tasks.stages.tree_as_text import INDENTED_MAX, tree_text
 from broker.actions.tasks.stages.views import TreeRow
 

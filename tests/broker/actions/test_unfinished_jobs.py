@@ -1,7 +1,5 @@
 """Tests for the rule by which a scheduled job has stopped finishing."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.actions.tasks.schedule.failed_jobs import overdue_run

@@ -1,7 +1,5 @@
 """Tests that the shortcut for unrelated failures agrees with the verdict of a whole graph."""
 
-from __future__ import annotations
-
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 

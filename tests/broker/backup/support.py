@@ -1,7 +1,5 @@
 """Takes and restores backups of in-process clusters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for backing up a three-node cluster under load and restoring it as a new cluster."""
 
-from __future__ import annotations
-
 import random
 import resource
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of the retention of dated backups."""
 
-from __future__ import annotations
-
 from broker.backup.directory import BackupDirectory
 
 

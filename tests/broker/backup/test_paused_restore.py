@@ -1,7 +1,5 @@
 """Tests for the pause after a restore, and for the report of what is waiting."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

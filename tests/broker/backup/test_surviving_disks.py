@@ -1,7 +1,5 @@
 """Tests for creating a backup from a cluster's surviving disks and restoring it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from broker import protocol as p

@@ -1,7 +1,5 @@
 """Sample status data for the tests of commands."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker.wire.status import QueueStatus

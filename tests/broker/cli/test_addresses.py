@@ -1,7 +1,5 @@
 """Tests for how commands resolve addresses, including those of older nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

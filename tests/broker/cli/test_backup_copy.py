@@ -1,7 +1,5 @@
 """Tests of a backup's copy command, from its settings file to the shell."""
 
-from __future__ import annotations
-
 import os
 import select
 

@@ -1,7 +1,5 @@
 """Tests for the check of whether a node can be stopped safely."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

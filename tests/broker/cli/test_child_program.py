@@ -1,7 +1,5 @@
 """Tests for child processes that exit with the command that started them."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

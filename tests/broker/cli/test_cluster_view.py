@@ -1,7 +1,5 @@
 """Tests for the member list output and for the settings of a joining node."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

@@ -1,7 +1,5 @@
 """Command names, their hidden aliases, and the sections of `raftmq --help`."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Tests for the confirmation prompt of destructive commands."""
 
-from __future__ import annotations
-
 import io
 import sys
 

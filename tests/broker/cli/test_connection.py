@@ -1,7 +1,5 @@
 """Tests that the advice for a failed connection depends on how far the attempt got."""
 
-from __future__ import annotations
-
 import socket
 from socketserver import BaseRequestHandler, TCPServer
 from threading import Thread

@@ -1,7 +1,5 @@
 """Tests for contexts (named cluster URLs): the file format and URL precedence."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

@@ -1,7 +1,5 @@
 """Tests for how `raftmq doctor` evaluates a cluster's clocks, versions and members."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from broker.cli.commands.doctor import DoctorReport, describe, pairs_of

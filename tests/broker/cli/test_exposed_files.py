@@ -1,7 +1,5 @@
 """Tests that `raftmq node --check` warns about world-readable secret files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for the top-level `raftmq` command and its command groups."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

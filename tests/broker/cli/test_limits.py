@@ -1,7 +1,5 @@
 """Tests for number parsing in `raftmq cluster limits --set`."""
 
-from __future__ import annotations
-
 import click
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for `raftmq manual`."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from posixpath import normpath

@@ -1,7 +1,5 @@
 """Tests for command output: tables, JSON and `--watch`."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

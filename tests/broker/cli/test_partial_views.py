@@ -1,7 +1,5 @@
 """Tests that `status` and `top` do not hide what a node has left out of its responses."""
 
-from __future__ import annotations
-
 import click
 import msgspec
 import pytest

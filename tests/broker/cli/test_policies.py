@@ -1,7 +1,5 @@
 """Tests for how `raftmq policy` parses settings and warns before dropping messages."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests for the interaction between the progress line and confirmation prompts."""
 
-from __future__ import annotations
-
 import io
 import re
 import sys

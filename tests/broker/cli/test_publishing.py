@@ -1,7 +1,5 @@
 """Tests for parsing arguments, escaping message bodies and naming client programs."""
 
-from __future__ import annotations
-
 import click
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for detecting Python builds that were compiled without optimizations."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.cli.node.python_build import is_slow

@@ -1,7 +1,5 @@
 """Tests for `raftmq queue`: hidden queues, misplaced arguments and narrow terminals."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

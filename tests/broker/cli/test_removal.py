@@ -1,7 +1,5 @@
 """Tests for `raftmq cluster remove` in scripts, where it cannot prompt."""
 
-from __future__ import annotations
-
 import io
 import sys
 import threading

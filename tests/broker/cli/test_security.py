@@ -1,7 +1,5 @@
 """Tests for the output of `raftmq security status`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from broker.cli.commands.security import describe

@@ -1,7 +1,5 @@
 """Tests for formatting tables for a terminal."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Tests for the terminal output of a task's details."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.actions.tasks.show import TaskResult, TaskView

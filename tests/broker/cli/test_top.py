@@ -1,7 +1,5 @@
 """Tests for `raftmq top`: the live cluster view and its keyboard shortcuts."""
 
-from __future__ import annotations
-
 import os
 import tty
 

@@ -4,8 +4,6 @@ It confirms publishes, stores them by routing key, and delivers them to that que
 within their windows. Use it to test sockets, threads and processes, not broker semantics.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -9,8 +9,6 @@ Losing a leader drops the messages in transit to and from its shard and sends `R
 term. Losing the link drops all messages in transit, and the client sends `Hello` again.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """The base of the lock and cache harnesses, in which the test acts as the cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker.client.cache.coherence import CacheCoherence

@@ -1,7 +1,5 @@
 """Tests for the ownership of asyncio locks when another task awaits the operation."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Tests for the client's threads, sockets and fork handling, against an in-memory node."""
 
-from __future__ import annotations
-
 import gc
 import os
 import random

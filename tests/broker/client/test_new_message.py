@@ -1,7 +1,5 @@
 """Tests for building the message that reruns a failed task."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for `raftmq definitions`: reading RabbitMQ and RaftMQ files and planning imports."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that RabbitMQ policy patterns match the same names after being rewritten."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that an import never grants a user more access than RabbitMQ did."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.definitions.rabbitmq_permissions import Permissions

@@ -1,7 +1,5 @@
 """Tests for the `schedules` section of definitions files."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime, timezone
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """The status of a healthy cluster, which tests modify to trigger warnings."""
 
-from __future__ import annotations
-
 from broker.wire.status import NodeStatus, PeerStatus, QueueStatus, SessionStatus, ShardStatus
 
 QUEUE = QueueStatus(

@@ -1,7 +1,5 @@
 """Tests of which warnings the webhook is sent, when, and in what form."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

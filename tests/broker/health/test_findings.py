@@ -1,7 +1,5 @@
 """Tests for the cluster health checks and their warnings."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the warnings about the hung runs that workers report."""
 
-from __future__ import annotations
-
 from broker.health import run_health_checks
 from broker.health.hung_tasks import WARNINGS_MAX
 from broker.health.observations import observe

@@ -1,7 +1,5 @@
 """Tests the warnings about limits on things that accumulate, from measurement to text."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import count, product

@@ -1,7 +1,5 @@
 """Tests of the warning about the features that workers report as missing."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Tests of which warnings a mute applies to."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

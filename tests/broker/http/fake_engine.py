@@ -1,7 +1,5 @@
 """Serves HTTP requests from a fixed node status."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The HTTP application of an in-process node, and its routes and schemas."""
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64encode
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Tests for HTTP authentication and authorization, with real engines and password hashes."""
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import re

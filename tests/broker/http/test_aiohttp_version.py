@@ -1,7 +1,5 @@
 """Tests for the warning about vulnerable aiohttp versions, which a plain install allows."""
 
-from __future__ import annotations
-
 import configparser
 from pathlib import Path
 

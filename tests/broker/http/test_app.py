@@ -1,7 +1,5 @@
 """Tests for the HTTP routes and metrics, using a fake engine."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests for responses that are rendered off the event loop and shared between requests."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

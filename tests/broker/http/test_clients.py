@@ -1,7 +1,5 @@
 """Tests for the client pool behind the HTTP API: concurrency, backlog and eviction."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """Tests for response compression and ETags."""
 
-from __future__ import annotations
-
 import gzip
 
 import pytest

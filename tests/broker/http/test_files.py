@@ -1,7 +1,5 @@
 """Tests for the dashboard's static files: serving, size and forbidden constructs."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import hashlib

@@ -1,7 +1,5 @@
 """Tests for Host and Origin validation, which applies only to browsers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

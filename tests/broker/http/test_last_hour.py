@@ -1,7 +1,5 @@
 """Tests for the overview's last hour, which is derived from the queue history."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that logging out, and changes to a user, end a login on every node."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

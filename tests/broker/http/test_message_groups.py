@@ -1,7 +1,5 @@
 """Tests that counting messages by group does not render them."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from broker.http import message_groups

@@ -1,7 +1,5 @@
 """Tests that the OpenAPI document is complete and usable by common client generators."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

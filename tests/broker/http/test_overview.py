@@ -1,7 +1,5 @@
 """Tests that requests share one cluster status, filtered by each user's permissions."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """Tests that every field of an HTTP request either applies or causes a 400, on every route."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Tests that identical requests share one expensive response."""
 
-from __future__ import annotations
-
 import json
 from itertools import count
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests for routing a retried task whose result does not record its original exchange."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.actions.tasks.new_task import TaskTarget, queue_for, retry_target

@@ -1,7 +1,5 @@
 """Tests that common certificate and key formats are accepted or get a helpful error."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import subprocess

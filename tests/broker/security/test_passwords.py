@@ -1,7 +1,5 @@
 """Tests that passwords tolerate the whitespace and encodings of files and variables."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that secret files are read in any encoding, reloaded, and never printed."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import fields
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Drives one engine step by step, without sockets."""
 
-from __future__ import annotations
-
 import random
 
 from broker import protocol as p

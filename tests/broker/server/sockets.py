@@ -1,7 +1,5 @@
 """Helpers for tests that open real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import threading

@@ -1,7 +1,5 @@
 """Tests for the audit log: log lines, the in-memory list and the file kept across restarts."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable, Iterator

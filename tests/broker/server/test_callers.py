@@ -1,7 +1,5 @@
 """Tests for a node that lists no peers, and learns of its cluster from a peer that contacts it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from dataclasses import replace

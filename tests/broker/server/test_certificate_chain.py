@@ -1,7 +1,5 @@
 """Tests of the earliest expiry in a node's certificate chain."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

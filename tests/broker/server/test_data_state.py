@@ -1,7 +1,5 @@
 """Tests that a verdict, and the deletion that follows it, apply only to the examined data."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that fast-path loop iterations reach the same state as regular ones."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

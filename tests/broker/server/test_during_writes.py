@@ -1,7 +1,5 @@
 """Tests that a node keeps running during a slow disk write but confirms nothing early."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

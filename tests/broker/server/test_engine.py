@@ -1,7 +1,5 @@
 """Tests for a node's responses to clients, using a single-node cluster in virtual time."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import msgspec

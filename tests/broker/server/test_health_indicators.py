@@ -1,7 +1,5 @@
 """Tests for a node's statistics of the last hour."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """Tests for a node's startup checks of the descriptor limit and the file system."""
 
-from __future__ import annotations
-
 import os
 import resource
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Nodes run on uvloop, whose transports do not derive from asyncio's classes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Tests that a restarting node imports only what it needs to vote and serve clients."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

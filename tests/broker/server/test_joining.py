@@ -1,7 +1,5 @@
 """Tests for the requests that a node sends to peers, by host name, before it starts."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests that a killed peer is detected immediately, not after the 3-second timeout."""
 
-from __future__ import annotations
-
 from broker.health import run_health_checks
 from tests.broker.three_nodes import ThreeNodes
 

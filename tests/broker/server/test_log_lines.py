@@ -1,7 +1,5 @@
 """Tests for log formatting, including that untrusted input cannot forge or flood lines."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Tests for the order of sends, writes and applies within a loop iteration."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for operations that outlive the in-memory state of a node, connection or leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

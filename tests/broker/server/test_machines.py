@@ -1,7 +1,5 @@
 """Tests for how commands are assigned to the state machines of a shard."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 from broker.config import Config

@@ -1,7 +1,5 @@
 """Tests for detecting another cluster at an address in a node's peer list."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests for peer authentication by shared secret, including rotation on a live link."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for saving the queue history: restarts, damaged files and a full disk."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

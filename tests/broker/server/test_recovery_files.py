@@ -1,7 +1,5 @@
 """Tests for the switch to a recovered store."""
 
-from __future__ import annotations
-
 import errno
 from itertools import count
 from pathlib import Path

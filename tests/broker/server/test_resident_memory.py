@@ -1,7 +1,5 @@
 """Tests for releasing the store's memory-mapped pages from the resident set."""
 
-from __future__ import annotations
-
 import resource
 import sys
 from pathlib import Path

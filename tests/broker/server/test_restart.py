@@ -1,7 +1,5 @@
 """Tests that restarting from a checkpoint gives the same state as applying every entry."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the node's sockets against libzmq's, on the event loop that nodes use."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import socket

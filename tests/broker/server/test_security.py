@@ -1,7 +1,5 @@
 """Tests that an unsecured node on a network refuses to start, unless it is allowed to."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

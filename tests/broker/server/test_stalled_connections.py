@@ -1,7 +1,5 @@
 """Tests that both ZeroMQ ports close stalled connections, on both event loops."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable

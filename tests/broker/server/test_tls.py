@@ -1,7 +1,5 @@
 """Tests for ZeroMQ's protocol over TLS and for the errors reported on both sides."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Tests that only established clients and cluster members may send large frames."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

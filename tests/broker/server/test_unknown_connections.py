@@ -1,7 +1,5 @@
 """Tests that unauthenticated connections are bounded and cannot displace others."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

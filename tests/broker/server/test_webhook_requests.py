@@ -1,7 +1,5 @@
 """Tests of single webhook requests against receivers that misbehave, and of URL handling."""
 
-from __future__ import annotations
-
 import ssl
 import time
 from email.utils import formatdate

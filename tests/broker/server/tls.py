@@ -1,7 +1,5 @@
 """Certificate fixtures, and an echo server with TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

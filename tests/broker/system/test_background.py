@@ -1,7 +1,5 @@
 """Tests that background jobs report their errors, and that the source starts no others."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that errors in hand-edited JSON files give the line and the fix."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

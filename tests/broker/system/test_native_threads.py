@@ -1,7 +1,5 @@
 """Tests of native threads and locks."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from types import ModuleType

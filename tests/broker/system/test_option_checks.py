@@ -1,7 +1,5 @@
 """Tests that no command ignores a repeated or empty value, or crashes on invalid input."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

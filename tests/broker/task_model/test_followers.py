@@ -1,7 +1,5 @@
 """Tests for finding a task's dependents in the body of its message."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that each state of a task has one label everywhere."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """Tests for deriving a task's status from its messages, stored result and runs."""
 
-from __future__ import annotations
-
 import time
 from datetime import datetime, timezone
 from itertools import permutations

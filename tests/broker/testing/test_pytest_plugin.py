@@ -1,7 +1,5 @@
 """Tests for the pytest fixtures, run in a sample project that discovers them as a plugin."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for encoding, indexing and validating the command batches in log entries."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

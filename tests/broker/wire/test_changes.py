@@ -1,7 +1,5 @@
 """Tests that operations have the fields of their commands, which allows a direct copy."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import get_args
 

@@ -3,8 +3,6 @@
 To regenerate the tables, run `python -m tests.broker.wire.test_coherence_drawing`.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from pathlib import Path
 

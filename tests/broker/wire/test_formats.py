@@ -3,8 +3,6 @@
 The data directory and its records are covered by tests/raftlog/store/test_store.py.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests of hiding a run's arguments, and of searching what was hidden."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from datetime import date

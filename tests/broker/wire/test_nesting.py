@@ -1,7 +1,5 @@
 """Tests that values nested too deeply for some Python versions are rejected on all of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

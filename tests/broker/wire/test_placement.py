@@ -1,7 +1,5 @@
 """Tests that queue and shard placement is deterministic, balanced and moves little data."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests for application value conversion, task JSON and the redaction of error messages."""
 
-from __future__ import annotations
-
 import json
 import math
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for client and peer frames, including that no input can crash a decoder."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests of the masking of secret arguments in Celery's `argsrepr` and `kwargsrepr`."""
 
-from __future__ import annotations
-
 import pytest
 from celery.utils.saferepr import saferepr
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Tests for comparing and displaying plain data."""
 
-from __future__ import annotations
-
 import datetime
 import math
 from typing import Any

@@ -3,8 +3,6 @@
 `test_router_socket.py` tests against libzmq itself.
 """
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

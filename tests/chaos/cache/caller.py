@@ -5,8 +5,6 @@ logged when it returns. At the end, each thread writes every key once more, retr
 response, and reads all keys. The process then exits with code 0.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 import threading

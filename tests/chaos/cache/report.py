@@ -1,7 +1,5 @@
 """The human-readable report of a cache chaos run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

@@ -6,8 +6,6 @@ only check is that every value read was written. The simulation, which can obser
 checks the remaining guarantees.
 """
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A 20-second cache chaos run. `make chaos-cache` runs ten minutes with more processes."""
 
-from __future__ import annotations
-
 from itertools import count
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The Celery application of the combined workload. Every run appends a line to one file."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Tasks that wait throughout a run, so that every restart, snapshot and rebuild is a large one."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator

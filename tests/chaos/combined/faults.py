@@ -1,7 +1,5 @@
 """Adds deploys, pauses, interruptions, and full and wiped disks to the usual faults."""
 
-from __future__ import annotations
-
 import random
 import re
 import signal

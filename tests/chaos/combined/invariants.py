@@ -1,7 +1,5 @@
 """The lifecycle invariants of the combined workload, as functions of what clients observed."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Sends the combined workload, and records what each call was promised."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

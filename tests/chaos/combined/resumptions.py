@@ -1,7 +1,5 @@
 """The invariants of resumable tasks, as functions of the steps that their runs recorded."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Runs the combined workload under faults, lets it drain, and checks its invariants."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """A short run of the combined workload, and checks that each of its invariants can fail."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -3,8 +3,6 @@
 The exit code is 1 if there was a violation. The logs of such a run are kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Generates docs/internals/fault-injection.md from the results of the workloads."""
 
-from __future__ import annotations
-
 import os
 from itertools import groupby
 from pathlib import Path

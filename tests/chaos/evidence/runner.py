@@ -1,7 +1,5 @@
 """Runs one workload in a separate process, and reports its outcome."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import shutil

@@ -6,8 +6,6 @@ Every confirmed task must eventually run. It may run more than once if a worker 
 lost, but then all runs but one must be marked as redelivered.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 from collections import Counter, defaultdict

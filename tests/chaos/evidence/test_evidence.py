@@ -1,7 +1,5 @@
 """Tests for the violations that `make evidence` detects, and for its report."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The fault injection workloads. Each runs for a given time and returns its results."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

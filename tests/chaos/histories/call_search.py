@@ -10,8 +10,6 @@ An incomplete call may take effect at any point after it started. A position tha
 retried with fewer incomplete calls available (Lowe 2017).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from math import inf

@@ -5,8 +5,6 @@ may have taken effect at any later time, or not at all. Written strings are uniq
 increase, so a key holds each value for a single contiguous interval.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final, NamedTuple, TypeAlias
 

@@ -1,7 +1,5 @@
 """Runs all checks on a lock history."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import NamedTuple
 

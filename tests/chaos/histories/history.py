@@ -4,8 +4,6 @@ Times are in ms on one clock for the whole history. An operation that got no res
 client crashed or its session ended, ends at `NEVER` and may have taken effect at any later time.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from math import inf
 from typing import NamedTuple

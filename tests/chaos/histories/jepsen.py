@@ -12,8 +12,6 @@ number, and 0 means no value, so every history starts with a write of 0.
     delete that found no value           read of 0
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import count
 from typing import Final, NamedTuple

@@ -8,8 +8,6 @@ holds the lock in a conflicting mode or may be waiting for it, which `search.py`
 failed acquire does not change the state.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tests.chaos.histories.history import End, Kind, Mode, Operation

@@ -7,8 +7,6 @@ or deadlines. A lease counts from the time its renewal was first sent. A resent 
 the same response as before.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeAlias
 

@@ -6,8 +6,6 @@
 It generates the histories that test the checker, and shares no code with the product.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from dataclasses import dataclass, field

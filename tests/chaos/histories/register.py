@@ -8,8 +8,6 @@ A holder reads the counter, pauses and writes it back incremented. The counter m
 the number of accepted writes, which reveals a lost update regardless of the tokens.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from tests.chaos.histories.history import Mode, Write

@@ -4,8 +4,6 @@ believed    |-- grant received ----------- release requested, or client deadline
             no other owner may hold the lock in a conflicting mode during this time
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import groupby

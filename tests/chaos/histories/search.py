@@ -9,8 +9,6 @@ Paths that reach the same remaining operations and state are explored once (Lowe
 is bounded. Hitting the step limit is reported as undecided, not as a violation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf
 from typing import NamedTuple

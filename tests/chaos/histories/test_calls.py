@@ -1,7 +1,5 @@
 """Tests the cache history checker with histories known to be valid or invalid."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the lock history checker with histories known to be valid or invalid."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that histories exported in Jepsen's format can be parsed and checked."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

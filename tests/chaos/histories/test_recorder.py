@@ -1,7 +1,5 @@
 """Tests for how the recorder turns a session's traffic into a history."""
 
-from __future__ import annotations
-
 from broker.protocol import (
     AcquireLock,
     CloseLease,

@@ -1,7 +1,5 @@
 """Tests that the checker accepts a correct simulated lock and detects each injected bug."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -3,8 +3,6 @@
 Apart from shorter grace periods, the application has Celery's and RaftMQ's default settings.
 """
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -1,7 +1,5 @@
 """The application's side of a run: threads that send tasks, and one that waits for them."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

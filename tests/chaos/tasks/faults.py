@@ -1,7 +1,5 @@
 """Adds simultaneous crashes and long partitions to the usual faults, amid very short tasks."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

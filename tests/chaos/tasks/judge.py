@@ -11,8 +11,6 @@ kept        once, and only if it is lost and no late success has been stored
 history     one final row per task, matching what the caller saw, and one for a late success
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Runs workers with default settings under faults, and checks what happens to each task."""
 
-from __future__ import annotations
-
 import random
 import statistics
 import time

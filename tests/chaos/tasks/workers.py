@@ -1,7 +1,5 @@
 """The workers of a chaos run, which are killed and replaced."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

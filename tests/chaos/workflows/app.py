@@ -3,8 +3,6 @@
 Workers of an earlier release import this module too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import itertools

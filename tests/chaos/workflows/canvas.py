@@ -1,7 +1,5 @@
 """Turns a plan into Celery's signatures."""
 
-from __future__ import annotations
-
 from celery import Celery, chain, chord, group
 from celery.canvas import Signature
 

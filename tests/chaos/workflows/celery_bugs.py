@@ -3,8 +3,6 @@
 After a change to the generator, check this with `--broker redis --backend redis --faults none`.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from celery import VERSION

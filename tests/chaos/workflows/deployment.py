@@ -1,7 +1,5 @@
 """The nodes, proxies and workers of one seed, on a wall clock that can skip ahead."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The faults that come from outside a task: at random moments, and when a run asks for one."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress

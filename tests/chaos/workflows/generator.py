@@ -1,7 +1,5 @@
 """Derives workflows from a seed."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection
 from random import Random

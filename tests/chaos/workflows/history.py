@@ -3,8 +3,6 @@
 Times are those of `time.monotonic`, which is the same in all processes and is never shifted.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field

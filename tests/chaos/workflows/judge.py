@@ -1,7 +1,5 @@
 """Judges a history by the model, and by the rules for single messages that the model leaves out."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

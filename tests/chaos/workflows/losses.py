@@ -1,7 +1,5 @@
 """Attributes the kept tasks to their steps, and retries them as an operator would."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterable

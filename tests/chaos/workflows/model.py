@@ -6,8 +6,6 @@ has failed, and an operator's retry is one more call of its step. The model uses
 RaftMQ.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass, replace

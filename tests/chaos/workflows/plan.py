@@ -1,7 +1,5 @@
 """A workflow as plain data, which the workers follow and the model interprets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import Enum
 from typing import TypeAlias

@@ -1,7 +1,5 @@
 """Sends a workflow, and sends it again in the ways that must each start a new call."""
 
-from __future__ import annotations
-
 from celery import VERSION, uuid
 from celery.result import GroupResult
 

@@ -1,7 +1,5 @@
 """Sends the workflows of each seed, judges them, retries their kept tasks, and resends some."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections import Counter

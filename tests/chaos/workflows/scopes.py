@@ -1,7 +1,5 @@
 """Determines what surrounds each step, which decides the errbacks that its failure calls."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import zip_longest
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """What the test's process and the workers share: Celery's settings, the plans and the round."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

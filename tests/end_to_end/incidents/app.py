@@ -1,7 +1,5 @@
 """The Celery application of the incidents. Files in a shared directory control its faults."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Reads and compares the warnings of `raftmq doctor`, the dashboard and the webhook."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterator, Set

@@ -1,7 +1,5 @@
 """A cluster with its workers, schedulers and webhook, all on a clock that can skip ahead."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

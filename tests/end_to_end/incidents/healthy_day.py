@@ -1,7 +1,5 @@
 """The routine events of a day, none of which may cause a notification."""
 
-from __future__ import annotations
-
 import json
 
 from tests.end_to_end.incidents.channels import notifications, wait_for_heartbeats, wait_reported

@@ -3,8 +3,6 @@
 Each function causes an incident, yields while it is reported, and then applies the runbook's fix.
 """
 
-from __future__ import annotations
-
 import shutil
 import urllib.error
 import urllib.request

@@ -3,8 +3,6 @@
 FILE contains the clock's offset. Monotonic time is unchanged, so a shift causes no timeouts.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import runpy

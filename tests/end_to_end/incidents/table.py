@@ -1,7 +1,5 @@
 """The incidents: at least one for each section of the runbook."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Causes each incident of the table, and checks that all channels report it until it is fixed."""
 
-from __future__ import annotations
-
 import re
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Runs Python with a simulated Windows or macOS, by hiding the APIs that those systems lack."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

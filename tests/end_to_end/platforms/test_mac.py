@@ -1,7 +1,5 @@
 """Tests of nodes, clients and workers on a simulated macOS."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

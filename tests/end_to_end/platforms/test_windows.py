@@ -1,7 +1,5 @@
 """Tests of clients, workers and commands on a simulated Windows, against a normal node."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tasks that share a cache and record which process ran them and what they read."""
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Singleton tasks that record when they ran and with which fencing token."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

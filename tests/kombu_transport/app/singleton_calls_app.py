@@ -1,7 +1,5 @@
 """Calls singleton tasks in every way other than by their own message. It has no settings."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """Tests of `borrow_client`, through which `task_state`, commands and workers reach the cluster."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tests of a cache shared by Celery tasks, in each worker pool."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of password masking in the result backend URL that `celery report` prints."""
 
-from __future__ import annotations
-
 import celery.bin.celery  # noqa: F401  (loads the plugin)
 import pytest
 from celery import Celery

@@ -1,7 +1,5 @@
 """Tests of mutual exclusion between singleton tasks, with real workers and failures."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Tests that a worker takes a singleton task's lock however the task is called."""
 
-from __future__ import annotations
-
 import uuid
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests of the lock names derived from the arguments of singleton tasks."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import uuid

@@ -1,7 +1,5 @@
 """Tests of `task_state()` at each stage of a task's lifecycle."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of unique tasks with a real node and real workers."""
 
-from __future__ import annotations
-
 import json
 import time
 import urllib.error

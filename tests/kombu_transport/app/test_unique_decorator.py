@@ -1,7 +1,5 @@
 """Tests of the `unique` decorator's options and of the headers that it sets."""
 
-from __future__ import annotations
-
 import time
 from datetime import timedelta
 

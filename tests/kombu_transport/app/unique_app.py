@@ -1,7 +1,5 @@
 """Unique tasks that record their runs, and keep running until a test releases them."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Starts workers for `unique_app` and reads the runs that they record."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.kombu_transport.app import unique_app as tasks

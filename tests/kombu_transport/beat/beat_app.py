@@ -1,7 +1,5 @@
 """Celery application for tests with several schedulers. Its task records its due time."""
 
-from __future__ import annotations
-
 import json
 import os
 from typing import Any

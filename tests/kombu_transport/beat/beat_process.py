@@ -1,7 +1,5 @@
 """Helper for running `celery beat` processes in tests."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

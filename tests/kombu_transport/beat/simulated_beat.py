@@ -1,7 +1,5 @@
 """The real scheduler on a real node, with a clock that the test advances."""
 
-from __future__ import annotations
-
 import uuid
 from datetime import datetime, timedelta
 from typing import Any

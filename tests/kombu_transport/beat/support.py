@@ -1,7 +1,5 @@
 """Creates schedulers and stored entries."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the scheduler across both daylight saving transitions in four time zones."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta, timezone
 from typing import Any
 from zoneinfo import ZoneInfo

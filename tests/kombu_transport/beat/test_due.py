@@ -1,7 +1,5 @@
 """Tests that due times are deterministic, and of catching up on missed runs."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta, timezone
 from typing import Any
 from zoneinfo import ZoneInfo

@@ -1,7 +1,5 @@
 """Tests of the scheduler's support for Celery's hooks, its scaling and its warnings."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from datetime import datetime, timedelta, timezone

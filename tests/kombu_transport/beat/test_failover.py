@@ -1,7 +1,5 @@
 """Tests that several `celery beat` processes send each run exactly once despite failures."""
 
-from __future__ import annotations
-
 import itertools
 import signal
 import time

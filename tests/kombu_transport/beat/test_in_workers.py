@@ -1,7 +1,5 @@
 """Tests of the scheduler that real workers elect among themselves."""
 
-from __future__ import annotations
-
 import os
 import signal
 import uuid

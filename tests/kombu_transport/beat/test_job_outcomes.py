@@ -1,7 +1,5 @@
 """Tests of the warnings about failed jobs and of the list of failed workflows, with a worker."""
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests of the warning about a stopped scheduler of any kind, with real scheduler processes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

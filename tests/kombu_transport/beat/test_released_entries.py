@@ -1,7 +1,5 @@
 """Tests that version 0.2.0 and the current code agree on each other's stored schedule entries."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of the warning that the application's scheduler class is not used."""
 
-from __future__ import annotations
-
 import pytest
 from celery.beat import Service
 

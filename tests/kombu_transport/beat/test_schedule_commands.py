@@ -1,7 +1,5 @@
 """Tests of the commands, routes and health check for stored schedule entries."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of `raftmq schedule list` with the state that a real scheduler reports."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests of the warnings about overdue `beat_schedule` entries, and of the checks' limits."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 

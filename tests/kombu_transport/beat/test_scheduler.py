@@ -1,7 +1,5 @@
 """Tests of election and run records, with in-process schedulers and a real node."""
 
-from __future__ import annotations
-
 import itertools
 import time
 import uuid

@@ -1,7 +1,5 @@
 """Tests that cron expressions, time zones and times are read as written, or rejected."""
 
-from __future__ import annotations
-
 import pytest
 from celery.schedules import crontab
 

@@ -1,7 +1,5 @@
 """Tests of the validation, limits and atomicity of edits to stored schedule entries."""
 
-from __future__ import annotations
-
 import itertools
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone

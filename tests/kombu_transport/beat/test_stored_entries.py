@@ -1,7 +1,5 @@
 """Tests of schedule entries that are set at run time, with a real scheduler and node."""
 
-from __future__ import annotations
-
 import gc
 from datetime import datetime, timedelta, timezone
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests that OpenTelemetry traces follow a message from producer to consumer."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

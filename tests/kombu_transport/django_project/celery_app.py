@@ -1,7 +1,5 @@
 """The project's Celery application."""
 
-from __future__ import annotations
-
 import os
 
 from celery import Celery

@@ -1,7 +1,5 @@
 """Checks of Django's task backend contract, with a real node and real workers."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

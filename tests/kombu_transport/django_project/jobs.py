@@ -1,7 +1,5 @@
 """Django tasks, in a module whose name Celery's autodiscovery does not search."""
 
-from __future__ import annotations
-
 from typing import Any
 
 try:

@@ -1,7 +1,5 @@
 """Checks of Django tasks that are enqueued in an outbox block, with a real node and worker."""
 
-from __future__ import annotations
-
 import time
 from datetime import datetime, timedelta, timezone
 

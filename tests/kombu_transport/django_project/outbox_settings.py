@@ -1,7 +1,5 @@
 """Django settings for the test project with the outbox."""
 
-from __future__ import annotations
-
 import os
 
 from tests.kombu_transport.django_project.settings import TASKS, USE_TZ

@@ -1,7 +1,5 @@
 """Django settings for the test project."""
 
-from __future__ import annotations
-
 USE_TZ = True
 TASKS = {
     "default": {

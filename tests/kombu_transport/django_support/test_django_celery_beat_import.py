@@ -1,7 +1,5 @@
 """Tests of `celery raftmq import-schedules`, with django-celery-beat on SQLite."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import subprocess

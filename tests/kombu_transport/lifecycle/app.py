@@ -4,8 +4,6 @@ The settings are read as JSON from an environment variable. Tasks append one wor
 journal file, so that the caller can count runs and callbacks without a result backend.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

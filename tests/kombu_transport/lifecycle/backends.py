@@ -1,7 +1,5 @@
 """The result backends of the matrix: real Redis and PostgreSQL servers on the loopback address."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -3,8 +3,6 @@
 This is a separate process because Django can be configured only once per process.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import urllib.request

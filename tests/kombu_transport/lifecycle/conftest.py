@@ -1,7 +1,5 @@
 """Fixtures for an application in its own virtual host and an in-process worker."""
 
-from __future__ import annotations
-
 import uuid
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """Tasks that crash their process or worker, or requeue themselves."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Starts and restarts workers for `crashing_app`."""
 
-from __future__ import annotations
-
 from tests.support.celery_worker import Worker
 from tests.support.cluster import eventually
 

@@ -1,7 +1,5 @@
 """Expected results, history and errback calls for each task outcome."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 PROCESS_POOLS = ("prefork", "spawn")

@@ -1,7 +1,5 @@
 """A chord whose parts fail until the test fixes them."""
 
-from __future__ import annotations
-
 from celery import chord
 from celery.exceptions import ChordError
 from click.testing import CliRunner

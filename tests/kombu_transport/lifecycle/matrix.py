@@ -1,7 +1,5 @@
 """The dimensions of the conformance matrix, the cells that cannot exist, and small covers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Set
 from functools import cache

@@ -1,7 +1,5 @@
 """Workflows with one failing task, in shapes for which Celery leaves other tasks pending."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Helpers for the tests of individual lifecycle features."""
 
-from __future__ import annotations
-
 from broker.client import Client, TaskFilter
 from tests.support.cluster import eventually
 

@@ -1,7 +1,5 @@
 """Tests that retrying the failed parts of a chord completes it exactly once."""
 
-from __future__ import annotations
-
 import pytest
 from celery import chord, group
 from celery.exceptions import ChordError

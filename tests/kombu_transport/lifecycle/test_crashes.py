@@ -1,7 +1,5 @@
 """Tests of the poison task limit, and that early-acknowledged tasks run at most once."""
 
-from __future__ import annotations
-
 import pytest
 from billiard.exceptions import WorkerLostError
 from celery.exceptions import TaskRevokedError

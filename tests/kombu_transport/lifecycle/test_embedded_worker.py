@@ -1,7 +1,5 @@
 """Tests of the task lifecycle in an in-process worker. Mutation testing runs them too."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

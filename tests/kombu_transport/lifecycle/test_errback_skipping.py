@@ -1,7 +1,5 @@
 """Tests that retries and redrives skip only the tasks whose errbacks have run."""
 
-from __future__ import annotations
-
 import pytest
 from celery import chord
 from click.testing import CliRunner

@@ -1,7 +1,5 @@
 """Tests that `celery.failed` keeps failures when it cannot track more deduplication IDs."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

@@ -1,7 +1,5 @@
 """Tests that the finalizer ignores other runs' results, calls hooks once and never blocks."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the tasks of a purged fairness key reach a final state."""
 
-from __future__ import annotations
-
 import pytest
 from celery import chain, chord
 

@@ -1,7 +1,5 @@
 """Tests for the states in which the task list shows a real worker's tasks."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.actions.tasks.list_tasks import ListTasks

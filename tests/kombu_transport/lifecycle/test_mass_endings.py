@@ -1,7 +1,5 @@
 """Tests that many tasks reach their final state together, and that new tasks need not wait."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

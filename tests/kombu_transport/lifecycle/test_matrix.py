@@ -4,8 +4,6 @@
 covers every three values, and `make matrix` runs all cells. CELLS selects those with some values.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Tests that a nested failure reaches the enclosing chord once and at the right time."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a chord lives while a task leads to it, and fails once it has been abandoned."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import contextmanager
 from datetime import date

@@ -1,7 +1,5 @@
 """Tests that the ID that an application polls gets the result of an operator's retry."""
 
-from __future__ import annotations
-
 import pytest
 from celery import chord, group
 from celery.exceptions import Ignore

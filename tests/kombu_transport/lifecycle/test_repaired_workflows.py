@@ -1,7 +1,5 @@
 """Tests that retrying the failed steps completes each kind of workflow, with both backends."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that each failure cause reports how its retries ended, with a real node and worker."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests that an in-process worker that fails to start or stop does not affect later tests."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

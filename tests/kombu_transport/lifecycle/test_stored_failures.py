@@ -1,7 +1,5 @@
 """Tests how the history records a task that stores `FAILURE` itself and raises `Ignore`."""
 
-from __future__ import annotations
-
 import pytest
 from celery.exceptions import Ignore
 

@@ -1,7 +1,5 @@
 """Tests which workflow a task joins if it is sent from another task's thread."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 

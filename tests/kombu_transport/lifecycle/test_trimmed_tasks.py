@@ -1,7 +1,5 @@
 """Tests that removed tasks free their disk space without a worker and are still finalized."""
 
-from __future__ import annotations
-
 import pytest
 from celery import chain, chord
 

@@ -1,7 +1,5 @@
 """Tests that `get()` raises for a removed task even if no worker is running."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

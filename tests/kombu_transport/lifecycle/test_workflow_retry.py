@@ -1,7 +1,5 @@
 """Tests for retrying a whole workflow, and for the errbacks and steps that a retry reports."""
 
-from __future__ import annotations
-
 import json
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Starts and stops a worker process for one setup of the matrix."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of the outbox with a real node and database. `test_outbox.py` runs them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import math

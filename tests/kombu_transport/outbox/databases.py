@@ -1,7 +1,5 @@
 """The databases of the outbox tests, as entries for Django's `DATABASES`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

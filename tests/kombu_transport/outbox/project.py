@@ -4,8 +4,6 @@ Django uses the databases "default" and "other". Its router reads from "replica"
 like a replica that lags. SQLAlchemy uses "other", where it shares the table with Django.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs `checks.py` on each kind of database, in a subprocess because it configures Django."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that SQLAlchemy sessions write to the PostgreSQL table that workers sweep."""
 
-from __future__ import annotations
-
 import math
 import uuid
 

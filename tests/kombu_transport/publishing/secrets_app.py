@@ -1,7 +1,5 @@
 """Tasks that exercise every retry mechanism of Celery and RaftMQ."""
 
-from __future__ import annotations
-
 import os
 import signal
 from typing import Any

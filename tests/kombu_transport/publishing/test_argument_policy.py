@@ -1,7 +1,5 @@
 """Tests of the argument policy for Pydantic tasks, `**kwargs` and escaped values."""
 
-from __future__ import annotations
-
 import functools
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Pins the operations that a Celery application sends for each task."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

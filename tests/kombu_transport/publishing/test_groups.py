@@ -1,7 +1,5 @@
 """Tests that the tasks of a group are published in a batch."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

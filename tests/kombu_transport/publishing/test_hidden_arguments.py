@@ -1,7 +1,5 @@
 """Tests of hidden task arguments and unusual strings, with a real worker."""
 
-from __future__ import annotations
-
 import json
 import math
 import uuid

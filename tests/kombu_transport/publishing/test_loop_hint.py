@@ -1,7 +1,5 @@
 """Tests of the hint that follows a long loop of `delay()`."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import weakref

@@ -1,7 +1,5 @@
 """Tests of sending a task to a queue that was deleted after the client declared it."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable, Iterator
 

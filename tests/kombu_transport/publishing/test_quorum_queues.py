@@ -1,7 +1,5 @@
 """Tests that Celery's native delayed delivery for quorum queues is disabled on RaftMQ."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from types import SimpleNamespace

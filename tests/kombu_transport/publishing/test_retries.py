@@ -1,7 +1,5 @@
 """Tests that each follow-up message is sent once, or else its task is requeued."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of extracting revoked task ids from the control messages that Celery sends."""
 
-from __future__ import annotations
-
 import copy
 import uuid
 from datetime import datetime

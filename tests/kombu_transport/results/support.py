@@ -1,7 +1,5 @@
 """Applications and workers that use the result backend."""
 
-from __future__ import annotations
-
 import uuid
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a process exits without errors while it is still waiting for results."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

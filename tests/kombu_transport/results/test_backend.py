@@ -1,7 +1,5 @@
 """Tests of the result backend with real workers and real nodes."""
 
-from __future__ import annotations
-
 import gc
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests that calls on many results wait once per batch, and otherwise behave as in Celery."""
 
-from __future__ import annotations
-
 import uuid
 from contextlib import closing, contextmanager
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Tests of the result consumer that need no cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the result backend during node failures, and with gevent and eventlet."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import uuid

@@ -1,7 +1,5 @@
 """Tests that a cluster that is full of results rejects new tasks and keeps the finished ones."""
 
-from __future__ import annotations
-
 import json
 import threading
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ A worker starts its next task before the previous result is confirmed. When a ta
 results of earlier tasks in the same process must therefore be safe from a `kill -9`.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

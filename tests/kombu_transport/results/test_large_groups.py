@@ -1,7 +1,5 @@
 """Tests that the work of reading a group's results is proportional to its size."""
 
-from __future__ import annotations
-
 import random
 import uuid
 from collections import Counter

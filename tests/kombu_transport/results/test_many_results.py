@@ -1,7 +1,5 @@
 """Tests with more results than any batch limit, with threads and with greenlets."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import uuid

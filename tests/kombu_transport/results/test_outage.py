@@ -1,7 +1,5 @@
 """Tests of the result backend during an outage: reads fail fast and writes are retried."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator

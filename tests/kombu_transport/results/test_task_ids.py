@@ -1,7 +1,5 @@
 """Tests that a worker survives task messages with invalid ids."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of concurrent result readers: threads, result sets and several backend objects."""
 
-from __future__ import annotations
-
 import threading
 import time
 import uuid

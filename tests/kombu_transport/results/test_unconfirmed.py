@@ -1,7 +1,5 @@
 """Tests that a task can finish before its result is confirmed, without losing the result."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

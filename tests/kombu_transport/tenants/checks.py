@@ -1,7 +1,5 @@
 """Uses each task feature for two tenants whose record IDs collide. See `test_django_tenants.py`."""
 
-from __future__ import annotations
-
 import math
 import os
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Checks django-tenants without tenant-schemas-celery. See `test_django_tenants.py`."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The project without tenant-schemas-celery, whose tasks select their own schemas."""
 
-from __future__ import annotations
-
 import time
 from types import SimpleNamespace
 

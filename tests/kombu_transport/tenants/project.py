@@ -1,7 +1,5 @@
 """Creates the project's two tenants and starts a worker."""
 
-from __future__ import annotations
-
 import os
 from contextlib import contextmanager
 

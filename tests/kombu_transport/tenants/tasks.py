@@ -1,7 +1,5 @@
 """The project's tasks. Each reads an invoice, whose ID exists in every tenant's schema."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Runs the checks on PostgreSQL, in a subprocess because they configure Django."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

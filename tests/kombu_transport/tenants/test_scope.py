@@ -1,7 +1,5 @@
 """Tests for tenants that travel in a fairness key, or in a header of the application's own."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Serves a coroutine as an async view, through Django's handlers and the tenant middleware."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

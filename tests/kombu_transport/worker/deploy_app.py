@@ -1,7 +1,5 @@
 """Two releases of an application. The new one adds a task, and an argument to another."""
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -1,7 +1,5 @@
 """Celery application with a task that can produce every run outcome."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

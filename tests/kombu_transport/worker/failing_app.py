@@ -1,7 +1,5 @@
 """Celery application that dead-letters failed tasks, for `test_dead_letters`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

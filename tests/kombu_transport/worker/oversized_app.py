@@ -1,7 +1,5 @@
 """A Celery app whose tasks produce messages, results and errors of a given size."""
 
-from __future__ import annotations
-
 from kombu import Queue
 
 from raftmq import safe_defaults, singleton

@@ -1,7 +1,5 @@
 """Celery application whose tasks record when they start and whether they were read ahead."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

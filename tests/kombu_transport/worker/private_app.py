@@ -1,7 +1,5 @@
 """Tasks with secret arguments, and tasks that keep no arguments."""
 
-from __future__ import annotations
-
 import os
 import signal
 from base64 import b64decode, b64encode

@@ -4,8 +4,6 @@ The pool, the event loop, the background threads and the broker are replaced by 
 steps, so that `every_order` can try all interleavings.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests that a running task can detect its revocation, in every worker pool."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from uuid import uuid4

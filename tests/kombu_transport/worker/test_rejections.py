@@ -3,8 +3,6 @@
 Each worker has one process, so a task that retried endlessly would also block the later tests.
 """
 
-from __future__ import annotations
-
 import uuid
 from contextlib import contextmanager
 from functools import partial

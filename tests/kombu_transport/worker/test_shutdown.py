@@ -1,7 +1,5 @@
 """Tests of which threads are interrupted when a worker shuts down during an outage."""
 
-from __future__ import annotations
-
 import pickle
 import socket
 from concurrent.futures import ThreadPoolExecutor

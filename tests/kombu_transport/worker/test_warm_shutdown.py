@@ -1,7 +1,5 @@
 """Tests of a warm shutdown that coincides with the start of a task."""
 
-from __future__ import annotations
-
 import psutil
 import pytest
 

@@ -1,7 +1,5 @@
 """A ticket shop whose tasks declare "sold out" in `throws`."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

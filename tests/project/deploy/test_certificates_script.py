@@ -1,7 +1,5 @@
 """Tests that `deploy/certificates.sh` creates and renews strictly valid certificates."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

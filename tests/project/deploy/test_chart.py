@@ -3,8 +3,6 @@
 HELM is a colon-separated list of the Helm executables to test. The default is `helm` on the path.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

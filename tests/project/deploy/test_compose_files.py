@@ -1,7 +1,5 @@
 """Tests that the Compose files work with old and new versions of Docker Compose."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

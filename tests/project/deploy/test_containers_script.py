@@ -1,7 +1,5 @@
 """Tests that `make test-containers` fails where it cannot run."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

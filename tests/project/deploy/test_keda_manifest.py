@@ -1,7 +1,5 @@
 """Tests that the query and the user in `deploy/keda.yaml` work against a real node."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

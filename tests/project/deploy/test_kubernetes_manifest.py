@@ -1,7 +1,5 @@
 """Tests of the objects and the instructions in `deploy/kubernetes.yaml`."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -4,8 +4,6 @@ Every node then gets a longer RAFTMQ_CLUSTER_NODES: the new node immediately, an
 rolling restart.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the systemd units are valid, sandbox the node and schedule its backups."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 The validators are fetched with pip and npm.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

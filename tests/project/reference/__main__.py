@@ -1,7 +1,5 @@
 """`make docs`: regenerate the reference pages, the alerting rules and the Grafana dashboard."""
 
-from __future__ import annotations
-
 from tests.project.reference.alerts import FILES
 from tests.project.reference.pages import FOLDER, NUMBERS, PAGES, numbers
 

@@ -5,8 +5,6 @@ ALERTS --rules-->      deploy/alerts.yml
        --table-->      docs/reference/alerts.md
 """
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Describes the fields of HTTP request bodies, using their structs and field comments."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from inspect import cleandoc

@@ -6,8 +6,6 @@ Each row has the first sentence of a struct's docstring. An operation's response
 sentence that starts with "Reply:", "Answer:" or "Confirmed".
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -10,8 +10,6 @@ http.md       the routes, their roles and their request bodies, see `bodies.py`
 It also generates `protocol-numbers.md` in this directory, see `numbers.py`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import Field, fields

@@ -5,8 +5,6 @@ through the invariants that their runs check. A quotation omits a figure that it
 check, such as a default timeout that they shorten.
 """
 
-from __future__ import annotations
-
 PROMISES: dict[str, dict[str, list[str]]] = {
     "README.md": {
         "fails no running task and repeats none": [

@@ -1,7 +1,5 @@
 """The generated files are up to date, and every option and route has a description."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

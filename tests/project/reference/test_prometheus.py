@@ -3,8 +3,6 @@
 The tests are skipped unless Prometheus is installed (Debian package `prometheus`).
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

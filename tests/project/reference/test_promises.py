@@ -1,7 +1,5 @@
 """Every listed promise is still in its page, and names tests that exist."""
 
-from __future__ import annotations
-
 import ast
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every response and metric that can grow has a documented limit that matches the code."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Simulation of the data directory that a killed process leaves behind."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Opens a store's files directly, to inspect or corrupt them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

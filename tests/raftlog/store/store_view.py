@@ -1,7 +1,5 @@
 """A complete view of a group's storage, for comparing two stores."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftlog.errors import StorageError

@@ -9,8 +9,6 @@ Usage: `python store_writer.py DIRECTORY MODE`, where the mode is one of:
     limit-small   like `limit`, with the small journal
 """
 
-from __future__ import annotations
-
 import resource
 import sys
 from itertools import count

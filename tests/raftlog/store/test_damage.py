@@ -1,7 +1,5 @@
 """Tests that corrupt records are identified, and repaired only with verified replacements."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

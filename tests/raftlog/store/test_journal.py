@@ -1,7 +1,5 @@
 """Tests that acknowledged writes survive any crash, in either the journal or LMDB."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Tests for the journal format: complete writes, torn writes and corruption."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

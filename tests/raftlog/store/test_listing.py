@@ -1,7 +1,5 @@
 """Tests for listing and partially reading retained entries without loading them in full."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

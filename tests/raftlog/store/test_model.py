@@ -1,7 +1,5 @@
 """Hypothesis test that `LmdbStore` and `MemoryStore` behave identically."""
 
-from __future__ import annotations
-
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the permissions and the LMDB format of a data directory."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that the background scrubber reports each corrupt record once and nothing else."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that `LmdbStore` either returns what was written or reports the loss."""
 
-from __future__ import annotations
-
 import resource
 import subprocess
 import sys

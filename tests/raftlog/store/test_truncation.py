@@ -1,7 +1,5 @@
 """Tests that truncated data files are rejected, and files that LMDB itself leaves short are not."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a store's write count never goes back, unless the store is an old copy."""
 
-from __future__ import annotations
-
 import shutil
 
 from raftlog.messages import Entry, EntryKind, HardState

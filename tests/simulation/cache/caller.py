@@ -5,8 +5,6 @@ compare-and-set, delete, increment, touch or flush. It is a generator that yield
 duration or the requests to wait for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Sequence
 from random import Random
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias

@@ -6,8 +6,6 @@ Every response is checked against `CacheModel`. Cache hits follow the steps of `
 thread may be preempted or its process suspended between fetching the copy and reading the clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from threading import RLock

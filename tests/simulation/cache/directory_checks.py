@@ -4,8 +4,6 @@ Every client that can read a copy must be tracked by the serving leader, unless 
 accept writes yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

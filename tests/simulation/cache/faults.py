@@ -3,8 +3,6 @@
 They close, kill or partition clients, isolate leaders, and lose responses during a leader change.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from broker.config import raft_id

@@ -16,8 +16,6 @@ Times are simulation times. Some guarantees do not apply if a clock exceeds its 
 violations are only counted.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Cache workload parameters generated from a seed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from random import Random
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ must write and read back a key, and all pending operations must complete. Finall
 close and the rest disconnect, after which no state of theirs may remain on the nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from typing import Any

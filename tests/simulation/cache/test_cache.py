@@ -3,8 +3,6 @@
 To run more seeds, use `make sim LEVEL=cache SEEDS=1-1000`.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.mutants.catalogue import MUTANTS

@@ -1,7 +1,5 @@
 """Registry of cluster-level fault kinds."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.simulation.schedule import FaultCatalog

@@ -1,7 +1,5 @@
 """Client faults: crashes and broken connections."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.simulation.faults.catalogue import CLUSTER

@@ -1,7 +1,5 @@
 """Faults in a node's environment: its disk and its clock."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.simulation.faults.catalogue import CLUSTER

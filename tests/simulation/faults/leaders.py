@@ -1,7 +1,5 @@
 """Leadership changes in a healthy cluster."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftlog.ready import Role

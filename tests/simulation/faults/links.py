@@ -4,8 +4,6 @@ Frames are never duplicated, because a link is a TCP connection and ZeroMQ does 
 connection. Frames are reordered only across a reconnection.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.simulation import network

@@ -1,7 +1,5 @@
 """Membership changes under load: nodes join, leave, lose their disks and are replaced."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.simulation.faults.catalogue import CLUSTER

@@ -1,7 +1,5 @@
 """Process faults: crashes, pauses, power loss and rolling restarts."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.simulation.faults.catalogue import CLUSTER

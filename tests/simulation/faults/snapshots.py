@@ -3,8 +3,6 @@
 With low log retention limits (`setting.py`), a node that was down needs a snapshot to catch up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 

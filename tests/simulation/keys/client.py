@@ -5,8 +5,6 @@
 The client records when each task actually ran, in simulation time.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -7,8 +7,6 @@ ahead, as strict rate limits require. In every third seed, clocks are set back b
 corrected again, which stops and restarts the shards' time.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import replace

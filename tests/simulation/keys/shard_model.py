@@ -5,8 +5,6 @@
 - No message is delivered while its key is on hold.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ To run more seeds, use `python -m tests.simulation run 1-500 --level keys`. The 
 checkers detect are in `tests/mutants/keys.py`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

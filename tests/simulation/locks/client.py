@@ -5,8 +5,6 @@
 A recorder observes all traffic on the link.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

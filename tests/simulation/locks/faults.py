@@ -1,7 +1,5 @@
 """Faults that are specific to locks."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.simulation.schedule import FaultCatalog, a_client, one_of

@@ -14,8 +14,6 @@ be explained by the entry's commands and time alone. The invariants are:
 - A deadlock victim is the youngest owner in a cycle that really existed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias

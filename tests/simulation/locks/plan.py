@@ -1,7 +1,5 @@
 """Lock workload parameters generated from a seed."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ complete and all locks are released. All clients then disconnect, after which no
 remain. Finally, the history that the clients observed is checked for linearizability.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Shard model that forwards each applied entry to the lock checker in `ledger.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias

@@ -4,8 +4,6 @@ An owner can proceed if it is not waiting or if every owner that blocks it can p
 that remain once no more can proceed are stuck permanently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TypeAlias
 

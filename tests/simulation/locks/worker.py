@@ -9,8 +9,6 @@ the register with its fencing token without checking that the token is still val
 that is suspended between the check and the write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from random import Random
 from typing import TYPE_CHECKING, TypeAlias

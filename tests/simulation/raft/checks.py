@@ -12,8 +12,6 @@
 Each check examines one node and only what has changed since its previous check.
 """
 
-from __future__ import annotations
-
 from raftlog.errors import StorageError
 from raftlog.membership import decode_change, next_membership
 from raftlog.messages import (

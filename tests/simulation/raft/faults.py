@@ -4,8 +4,6 @@ Each function acts on the `Scenario` and returns False if it had no target. Faul
 duration end automatically.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import TYPE_CHECKING, Any
 

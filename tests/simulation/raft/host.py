@@ -9,8 +9,6 @@ Idle ticks are not simulated individually. The node skips all elapsed ticks befo
 event, and a timer is set for the next tick that has an effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol

@@ -8,8 +8,6 @@
 If two faults of one kind overlap, the later end applies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from raftlog.messages import Message, SnapshotRequest

@@ -1,7 +1,5 @@
 """Minimal state machine that exposes divergence: a running checksum of all entries."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from zlib import crc32
 

@@ -6,8 +6,6 @@
 Tests call `run(seed)`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field

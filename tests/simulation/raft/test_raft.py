@@ -4,8 +4,6 @@ For longer runs, use `python -m tests.simulation run 1-5000 --level raft`. To tr
 `python -m tests.simulation replay 42 --level raft`.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

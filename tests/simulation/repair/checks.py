@@ -12,8 +12,6 @@
   replica remains.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

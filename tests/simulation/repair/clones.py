@@ -4,8 +4,6 @@ A clone's settings have staging's addresses for `all` founders, for the `cloned`
 `own` node, or for `none`.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Faults of data directories. Those that destroy data ask `scene.may_lose` first."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 from typing import TYPE_CHECKING

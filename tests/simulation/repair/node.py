@@ -1,7 +1,5 @@
 """Simulated node that starts, and is rebuilt, as `broker.server.startup` has a process do it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass

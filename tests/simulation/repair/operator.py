@@ -1,7 +1,5 @@
 """Simulated operator that also adds removed names and sets the replicas. It repairs no node."""
 
-from __future__ import annotations
-
 from broker.core.metadata.nodes import NodeState
 from tests.simulation.operator import PROMOTE_AGAIN_MS, Operator
 

@@ -1,7 +1,5 @@
 """Faults that change where the replicas belong: new factors, new nodes and long absences."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

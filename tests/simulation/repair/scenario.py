@@ -6,8 +6,6 @@ Add faults to `faults.py` or `replica_faults.py`, what a process does about them
 invariants to `checks.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """Runs the repair simulation with faults at fixed times."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tests.simulation.repair.scenario import run

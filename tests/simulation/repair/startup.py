@@ -4,8 +4,6 @@ The classes follow `broker.server.bootstrap` and `broker.server.joining`. Reques
 cross the simulated network, so they can be late or lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

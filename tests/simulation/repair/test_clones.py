@@ -1,7 +1,5 @@
 """Runs clones and moves at fixed times in the repair simulation."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.repair.scripts import at, simulate

@@ -3,8 +3,6 @@
 To run random schedules, use `python -m tests.simulation run 1-500 --level repair`.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.repair.scripts import (

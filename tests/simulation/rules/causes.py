@@ -1,7 +1,5 @@
 """Classifies the commands of an entry by the effect they may have on each message."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Simulated client that uses every queue feature and can also manage messages as an operator."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker.client.core import ClientCore

@@ -6,8 +6,6 @@
 - By the end of the run, a worker has finalized every removed task whose result may be awaited.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -19,8 +19,6 @@ did not happen. The invariants are:
 - A message's token increases with every delivery.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

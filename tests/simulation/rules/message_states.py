@@ -1,7 +1,5 @@
 """Reads the state of every message from a shard's state machine."""
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import NamedTuple, TypeAlias
 

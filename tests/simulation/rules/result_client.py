@@ -5,8 +5,6 @@ between its request and response. A watcher must receive only stored values, in 
 they were stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from random import Random

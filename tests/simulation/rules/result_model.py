@@ -9,8 +9,6 @@ Only keys without a TTL are modeled. Changed keys are compared with the state ma
 entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any

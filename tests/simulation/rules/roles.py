@@ -12,8 +12,6 @@ single    has a single active consumer
 policed   is configured by policies
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from random import Random
 from typing import Any

@@ -5,8 +5,6 @@ woken and consumers stop rejecting. Once the queues are drained, all sessions en
 session state may remain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any

@@ -1,7 +1,5 @@
 """Shard model for the `rules` level, which checks messages, task finalization and results."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Tests the message checker on transitions that few seeds reach."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

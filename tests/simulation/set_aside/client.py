@@ -1,7 +1,5 @@
 """Simulated client that declines unknown tasks, and pauses and resumes a task."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker.client.core import ClientCore

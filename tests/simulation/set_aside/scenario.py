@@ -1,7 +1,5 @@
 """Scenario for declined and paused tasks. After a final resume, every queue must drain."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

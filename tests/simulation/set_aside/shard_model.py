@@ -1,7 +1,5 @@
 """Shard model in which messages can also return to their queue by being set aside."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from broker.services.queues.machine import QueueMachine

@@ -3,8 +3,6 @@
 To run more seeds, use `python -m tests.simulation run 1-500 --level set-aside`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

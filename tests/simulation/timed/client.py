@@ -3,8 +3,6 @@
 A pause may outlast the leases. Incoming frames and scheduled actions are deferred until it ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

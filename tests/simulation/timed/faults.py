@@ -1,7 +1,5 @@
 """Faults that target leases: suspended clients, and clocks that exceed their drift bound."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.simulation.schedule import FaultCatalog, a_client, a_node, between, one_of

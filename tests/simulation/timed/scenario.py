@@ -4,8 +4,6 @@ It adds client pauses to the base scenario and, in some seeds, clocks that excee
 The recovery phase synchronizes the wall clocks and resumes all clients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, ClassVar

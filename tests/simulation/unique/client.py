@@ -1,7 +1,5 @@
 """Simulated client that publishes unique tasks, some of them debounced."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker.client.queues.deliveries import Delivery

@@ -3,8 +3,6 @@
 At the end, a client must have run each confirmed call, or a newer call with the same unique ID.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -5,8 +5,6 @@
 - A call is never delivered after a newer one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field

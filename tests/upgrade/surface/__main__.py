@@ -4,8 +4,6 @@ Usage:
     python tests/upgrade/surface > FILE
 """
 
-from __future__ import annotations
-
 import commands  # first, to record Celery's options before the plugin adds its own
 import python_names
 import services

@@ -8,8 +8,6 @@ Example:
     variable raftmq node --port RAFTMQ_PORT
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import click

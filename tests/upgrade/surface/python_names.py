@@ -15,8 +15,6 @@ records the module that defines a public name, because editors import it from th
 refer to it.
 """
 
-from __future__ import annotations
-
 import ast
 import enum
 import importlib

@@ -14,8 +14,6 @@ Example:
     entry point console_scripts raftmq
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import importlib

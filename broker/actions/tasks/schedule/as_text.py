@@ -1,7 +1,5 @@
 """Terminal output for periodic tasks and tasks with an ETA."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

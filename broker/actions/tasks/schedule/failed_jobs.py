@@ -1,7 +1,5 @@
 """Finds the schedule entries whose runs fail or do not finish, for the health checks."""
 
-from __future__ import annotations
-
 import time
 from itertools import takewhile
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Determines how the recent runs of schedule entries ended, including the tasks that they sent."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 from functools import cached_property

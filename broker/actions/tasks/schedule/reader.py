@@ -1,7 +1,5 @@
 """Reads the periodic tasks that beat schedulers have stored, and the latest run of each."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from functools import cached_property

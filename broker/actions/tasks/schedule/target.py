@@ -1,7 +1,5 @@
 """Resolves the application and the entry that a schedule action refers to."""
 
-from __future__ import annotations
-
 import json
 import time
 from datetime import datetime, timedelta, timezone

@@ -1,7 +1,5 @@
 """Response types for periodic tasks and tasks with an ETA. Times are Unix milliseconds."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 import msgspec

@@ -1,7 +1,5 @@
 """Terminal output for the stages of a workflow."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from operator import itemgetter
 from typing import Final

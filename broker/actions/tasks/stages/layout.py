@@ -1,7 +1,5 @@
 """Arranges a workflow's graph in a bounded number of stages and boxes. Does no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import groupby, pairwise

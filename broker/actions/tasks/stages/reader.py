@@ -6,8 +6,6 @@ is sent from outside a task is its own root, and a failed chord's body is the ro
 The history is read before and after the queues, so a task that finishes in between is found.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import closing
 from itertools import islice

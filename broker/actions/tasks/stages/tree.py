@@ -1,7 +1,5 @@
 """Arranges a workflow in which tasks send tasks as a tree of bounded size. Does no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Terminal output for a workflow in which tasks send tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final

@@ -1,7 +1,5 @@
 """Terminal output for the task list."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -4,8 +4,6 @@ Queue lengths and task statistics give most counts directly. The rest need a sca
 as bounds if it does not finish in time.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from functools import cache

@@ -3,8 +3,6 @@
 A cursor starts with its part, followed by a `position_of` or by the cursor of a scan.
 """
 
-from __future__ import annotations
-
 import time
 from functools import cached_property
 from typing import TYPE_CHECKING, Final

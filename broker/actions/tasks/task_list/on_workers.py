@@ -1,7 +1,5 @@
 """Lists the tasks that have been delivered to workers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32

@@ -6,8 +6,6 @@ first and each for a limited time, so the first totals may be lower bounds. The 
 task names and counts, which erasure does not change.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

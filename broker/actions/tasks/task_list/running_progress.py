@@ -1,7 +1,5 @@
 """Adds progress to a page of running tasks, from their checkpoints and their custom states."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """Extends the time limit of a short scan, so that its result does not depend on the node's load."""
 
-from __future__ import annotations
-
 from typing import Final
 
 EXACT_MAX: Final = 5000

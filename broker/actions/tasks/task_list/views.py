@@ -1,7 +1,5 @@
 """The rows, pages and counts of the task list."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

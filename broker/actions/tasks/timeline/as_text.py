@@ -1,7 +1,5 @@
 """Terminal output for the timeline of a task or group."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from operator import itemgetter
 from textwrap import indent

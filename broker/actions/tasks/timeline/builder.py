@@ -9,8 +9,6 @@ Messages are read before the history, so that a task that finishes between the t
 found.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from contextlib import closing

@@ -9,8 +9,6 @@ A part that is itself a chain or chord has no message until its last task is sen
 represented by one of its earlier tasks, called a step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Reads finished runs and stored results within the time budget of a single request."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

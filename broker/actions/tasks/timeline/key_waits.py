@@ -1,7 +1,5 @@
 """Explains which hold or limit is delaying a ready message (see `queues/fairness/`)."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

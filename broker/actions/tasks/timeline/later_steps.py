@@ -1,7 +1,5 @@
 """Reports the steps that follow an unfinished or failed task, and the effect of retrying it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

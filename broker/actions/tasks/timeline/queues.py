@@ -5,8 +5,6 @@ for those. Ready messages of the same priority are in publish order, which lets 
 old messages of a long queue by bisection.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ The summaries use durations rather than times of day, because a node does not kn
 zone.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeAlias

@@ -1,7 +1,5 @@
 """Converts history rows, messages and stored results into a common form, the `Trace`."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Response types for the timeline of a task or group. Times are Unix milliseconds."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

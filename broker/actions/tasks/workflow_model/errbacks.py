@@ -4,8 +4,6 @@ Only messages name errbacks, so none are known for a workflow in which every tas
 Celery calls an errback that takes the request and the exception directly, which leaves no run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -10,8 +10,6 @@ A step is not the same as a task ID. An operator's retry has a new ID but is the
 a task that calls `replace` passes its ID on to a different step.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

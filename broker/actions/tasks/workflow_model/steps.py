@@ -5,8 +5,6 @@ includes arguments, because only the application has the rules for masking them:
 settings and on each function's parameter names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Decides how a workflow has ended, and which of its steps are the cause."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

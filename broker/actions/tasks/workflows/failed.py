@@ -1,7 +1,5 @@
 """Finds the workflows that have most recently failed and have not been repaired."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final

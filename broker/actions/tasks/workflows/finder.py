@@ -7,8 +7,6 @@ The cluster keeps no record of workflows, so these sources only suggest candidat
 is then checked with the same code that builds its timeline.
 """
 
-from __future__ import annotations
-
 import heapq
 import time
 from collections import Counter

@@ -4,8 +4,6 @@ Here, a workflow is a root task with all of its descendants. Nothing is stored f
 history keeps each failure together with its retry and the later runs of its ID.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping

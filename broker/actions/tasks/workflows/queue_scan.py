@@ -1,7 +1,5 @@
 """Scans the queues once for the messages that belong to workflows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 

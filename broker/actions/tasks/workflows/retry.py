@@ -1,7 +1,5 @@
 """Selects the failed steps of a workflow for a retry, and finds the obstacles to completing it."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from math import inf
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Response types for the list of workflows. Times are Unix milliseconds."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

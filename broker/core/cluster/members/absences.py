@@ -3,8 +3,6 @@
 Every node does this, so a new leader continues where the previous one stopped.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker.core.cluster.cluster import Cluster

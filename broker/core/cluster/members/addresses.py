@@ -6,8 +6,6 @@ the stored addresses. A relocated node therefore dials none of them, and as the 
 replaces them all. Addresses are compared as configured, and never resolved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -12,8 +12,6 @@ has been reached at its address can keep out another.
 The reasons are in docs/internals/decisions.md.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -4,8 +4,6 @@ A verdict is about one store, not about a path, at which another volume can appe
 it counts only while the directory still has the store that was judged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from enum import Enum
 from typing import NamedTuple

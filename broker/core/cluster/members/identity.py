@@ -11,8 +11,6 @@ Founding nodes write the identity when they first start. The settings that a clu
 with never change, and the stored ID applies even if `--cluster-nodes` is changed later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

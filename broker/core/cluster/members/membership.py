@@ -24,8 +24,6 @@ Empty founders that cannot reach the others may create a second cluster with the
 side has the other's disk IDs, so their frames are dropped, and reported as a fork.
 """
 
-from __future__ import annotations
-
 from broker.config import raft_id, split_address
 from broker.core.cluster.cluster import Cluster
 from broker.core.cluster.members.addresses import PeerAddresses

@@ -14,8 +14,6 @@ A node whose disk ID is disputed ignores everything but dismissals until the dis
 Peers may be relying on data from its lost disk, so it must not vote or acknowledge anything.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from broker.core.cluster.cluster import Cluster

@@ -1,7 +1,5 @@
 """A starting node's request to join its cluster or to be rebuilt."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Where each shard's replicas belong according to the node list, and where they are."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ It keeps serving until the cluster would grant the rebuild. Two nodes that stopp
 cost the majority, so each first announces its plan, and gives way to nodes with lower names.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker.core.cluster.cluster import Cluster

@@ -1,7 +1,5 @@
 """Promotes joining nodes to members, on request or as soon as they have caught up."""
 
-from __future__ import annotations
-
 from broker.config import join_address
 from broker.core.cluster.cluster import Cluster
 from broker.core.cluster.members.move_checks import change_in_progress, quorum_error

@@ -1,7 +1,5 @@
 """Estimates how much data a new replica of a shard would have to copy and store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from broker.core.cluster.snapshots.live_bodies import LiveBodyReader

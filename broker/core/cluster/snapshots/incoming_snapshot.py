@@ -17,8 +17,6 @@ removal of the other messages in its log. A removed message never comes back und
 received bodies remain valid under any leader and any later checkpoint.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import pairwise
 

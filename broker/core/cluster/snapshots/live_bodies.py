@@ -4,8 +4,6 @@ A body is *live* if the shard still needs it. Between parts, the reader caches o
 one range of the log.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from dataclasses import dataclass

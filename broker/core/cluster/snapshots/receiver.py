@@ -1,7 +1,5 @@
 """Receives snapshots: pulls their parts from leaders, writes them and installs the result."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ The sender reports to Raft whether a transfer is making progress. If the replica
 probes it again to find out what it needs.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from broker.core.cluster.cluster import Cluster

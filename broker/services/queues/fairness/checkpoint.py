@@ -1,7 +1,5 @@
 """Converts a queue's fair scheduling state to and from a checkpoint."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Iterator
 from functools import partial

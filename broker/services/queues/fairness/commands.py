@@ -1,7 +1,5 @@
 """Applies fairness key commands to the queues of a shard."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker.core.shard.contract import Answer, Apply, Refusal

@@ -1,7 +1,5 @@
 """Computes how many more worker slots a queue could use, for autoscalers."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker.services.queues.fairness.keyed_queue import KeyedQueue

@@ -11,8 +11,6 @@ Invariant between commands: either no consumer has free capacity, or every key w
 is blocked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import fields
 from typing import Final

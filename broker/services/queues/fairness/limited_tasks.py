@@ -4,8 +4,6 @@ A publisher does not know a queue's limits, because they may come from a policy.
 adjusts the message before writing it to the log, which also covers old clients and the HTTP API.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

@@ -6,8 +6,6 @@ found, so a purge ends even while the tenant keeps publishing. The queue stores 
 purge: the client passes the cursor from step to step, whichever node leads the shard.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker.services.queues.fairness.keyed_queue import KeyedQueue

@@ -13,8 +13,6 @@ rate-limited action. The next task in the same slot then starts at least a full 
 regardless of how long either delivery took.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right, insort
 from dataclasses import dataclass, field

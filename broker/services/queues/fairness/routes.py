@@ -1,7 +1,5 @@
 """Validates operations on fairness keys and turns them into commands and queries."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -23,8 +23,6 @@ that remain among the ready messages are scheduled under an extra pseudo-key, wh
 all limits. So are Celery's built-in maintenance tasks; see `limited_tasks.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice

@@ -1,7 +1,5 @@
 """Builds the operator-facing views of a queue's fairness keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from broker.services.queues.fairness.scheduler import FairnessKey, FairScheduler

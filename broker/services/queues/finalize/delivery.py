@@ -6,8 +6,6 @@ neither a pause nor a single active consumer delays finalization. Only the pause
 does, because finalizing a task calls its errbacks. See `pending.py` for the states.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Protocol
 

@@ -10,8 +10,6 @@ Purging a million tasks therefore takes a small share of the node's time for sev
 `pending.py` for the states.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final

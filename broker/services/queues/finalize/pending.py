@@ -19,8 +19,6 @@ see `leader.py`. The state is keyed by queue name, so that a redeclared queue fi
 its deleted predecessor.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A shard is sampled only if one node led it throughout the interval, because the 
 incomplete otherwise. An election, a restart or a suspended process therefore leaves a gap.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 A node's copy lacks the time during which it was down or had not joined. Other copies fill that gap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

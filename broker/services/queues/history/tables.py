@@ -4,8 +4,6 @@ Rows have a fixed size and are sorted by queue ID, so a query finds one without 
 A queue without messages or traffic has no row.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping
 from hashlib import blake2b

@@ -5,8 +5,6 @@ spread evenly over time. Closed slices are immutable and are all that needs to b
 the open ones can be derived from them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Applies the commands that set tasks aside."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker.core.shard.contract import Apply

@@ -6,8 +6,6 @@ workers of every version. When it finds one, it also checks the next ready messa
 backlog is set aside in batches instead of one prefetch window at a time.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Final

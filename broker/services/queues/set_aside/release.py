@@ -5,8 +5,6 @@ original position, so that priorities, fairness keys and limits apply as usual. 
 while only consumers that have declined it are free, it is set aside again.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final, Protocol
 

@@ -1,7 +1,5 @@
 """Validates the operations that decline and pause tasks, and turns them into commands."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from broker.core.cluster.cluster import Cluster

@@ -1,7 +1,5 @@
 """Reads task names from message payloads, outside the state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -12,8 +12,6 @@ listed and checkpointed like any other. Each wait is in one of four groups:
 `release.py` moves the messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Messages are read in the order of their IDs, whatever their state, so none can c
 escape the scan. A task's successor is published before the task's own message is removed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Reads a queued task's Celery headers, and matches them against a `LiveFilter`."""
 
-from __future__ import annotations
-
 from functools import cache, partial
 
 from broker.task_model.headers import (

@@ -5,8 +5,6 @@ Only a message's headers show that it is a retry. Without this index, finding th
 answers, and is built by the requests themselves. It holds only message ids.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Validates the scans for tasks and chords, sends them to the shards, and merges the responses."""
 
-from __future__ import annotations
-
 from heapq import merge
 from itertools import islice
 from typing import Final, TypeAlias

@@ -3,8 +3,6 @@
 A step is limited by counting units of work. One unit corresponds to about a microsecond.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property
 from heapq import merge

@@ -1,7 +1,5 @@
 """Splits the messages of a queue into sorted sequences, which a scan merges across queues."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

@@ -8,8 +8,6 @@ of a copy yet.
 Most copies have a single call, so those are stored in packed arrays, at 80 bytes each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TypeAlias

@@ -18,8 +18,6 @@ A task whose worker was lost keeps holding back the copy until it is finalized. 
 be running or be retried, and a retry must not run old arguments after newer ones.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice

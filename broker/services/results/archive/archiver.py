@@ -8,8 +8,6 @@
     the index is incomplete (a restart)      commands and queries wait for the index
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, get_args

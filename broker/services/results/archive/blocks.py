@@ -1,7 +1,5 @@
 """The replicated state of the archive: the list of blocks and their vacant slots."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from heapq import heapify, heappop, heappush
 

@@ -4,8 +4,6 @@ A replica rewrites its own copy of a block, without a log entry. This is safe be
 replicated state, and a vacant or expired slot is never read again.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from msgspec.structs import replace

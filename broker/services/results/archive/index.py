@@ -9,8 +9,6 @@ one byte is much faster than searching for three, and every result write include
 With 12 million results in a shard, one in 1,400 lookups of an unknown key reads a block needlessly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, KeysView
 from typing import Final
 

@@ -5,8 +5,6 @@
 Only the leader compresses, so the replicated state does not depend on each node's zlib version.
 """
 
-from __future__ import annotations
-
 import zlib
 from bisect import bisect_right
 from typing import Final

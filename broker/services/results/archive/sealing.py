@@ -1,7 +1,5 @@
 """Builds the next archive block incrementally from the oldest in-memory results."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container
 from typing import Final

@@ -1,7 +1,5 @@
 """A harness for `CacheCoherence` in which the test answers requests in place of the directory."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -5,8 +5,6 @@ copy has acknowledged the invalidation or its lease has expired. Later operation
 queue behind the write. The implementation favors simplicity over speed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any

@@ -4,8 +4,6 @@ Every request is processed, and every client notified, before `submit` returns, 
 set.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager

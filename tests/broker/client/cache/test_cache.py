@@ -1,7 +1,5 @@
 """Tests for the public `Cache` API."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import math

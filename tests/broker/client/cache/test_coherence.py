@@ -1,7 +1,5 @@
 """Step-by-step tests that the client's coherence protocol never keeps a stale copy."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ Several sessions cache the same keys over a network that loses, delays and reord
 Leaders change, and deposed leaders keep answering.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable

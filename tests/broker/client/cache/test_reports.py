@@ -1,7 +1,5 @@
 """Tests for the cache statistics that a session periodically reports to its node."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A harness for `LockRequests` in which the test answers requests in place of the cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker.client.locks.calls import Acquire, Convert, HeldLock, LockSpec, Release

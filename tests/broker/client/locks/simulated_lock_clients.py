@@ -3,8 +3,6 @@
 Every request is applied and answered before `submit` returns, unless `busy` is set.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker.client.locks.requests import LockRequests

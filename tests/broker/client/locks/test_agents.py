@@ -1,7 +1,5 @@
 """Tests that threads, asyncio tasks and greenlets get unique lock owner IDs."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that each `Leadership` is independent of later ones won by the same candidate."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import cast

@@ -1,7 +1,5 @@
 """Tests that `Lock` objects track their holds correctly, even when interrupted."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Step-by-step tests that lock requests never leak and grants are not trusted for too long."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.client.locks.calls import Acquire, LockState, Stage

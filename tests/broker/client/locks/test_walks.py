@@ -8,8 +8,6 @@ may share an owner. After the walk, the network becomes reliable, callers stop g
 must finish.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """Tests for the queue declarations that a client sends to its node."""
 
-from __future__ import annotations
-
 from broker.client import Client
 from tests.broker.client.loopback import Loopback
 

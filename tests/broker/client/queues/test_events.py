@@ -1,7 +1,5 @@
 """Tests that a session's event file descriptor is readable whenever an event is pending."""
 
-from __future__ import annotations
-
 import select
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests of which task a free process gets, and when, with real shards on a simulated clock."""
 
-from __future__ import annotations
-
 from collections import deque
 
 import pytest

@@ -5,8 +5,6 @@ the last window that it received allows. Commands and replies travel in order, w
 Hypothesis. Shards are independent of each other.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 

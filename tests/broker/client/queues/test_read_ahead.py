@@ -1,7 +1,5 @@
 """Tests that messages read ahead for a fast consumer are either delivered or requeued."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for bulk actions on selected messages: paging, limits, rates and dry runs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests of start marks, with a real shard behind a network that the test controls."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Step-by-step tests that result watches miss no update, in any order of replies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

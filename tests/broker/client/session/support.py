@@ -1,7 +1,5 @@
 """Helpers that make a client's session fail."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

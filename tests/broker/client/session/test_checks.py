@@ -1,7 +1,5 @@
 """Tests that a call with unencodable arguments fails alone, without affecting the session."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from typing import Any

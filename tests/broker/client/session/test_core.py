@@ -1,7 +1,5 @@
 """Step-by-step tests of the operations that `ClientCore` sends."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.client.core import ClientCore

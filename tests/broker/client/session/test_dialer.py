@@ -1,7 +1,5 @@
 """Tests for how `Dialer` learns, orders and forgets node addresses."""
 
-from __future__ import annotations
-
 from broker.client.session.dialer import Dialer
 
 

@@ -1,7 +1,5 @@
 """Tests that sent operations reach the node even if the client is killed immediately."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests for the errors that a client reports when it cannot connect to a node."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor

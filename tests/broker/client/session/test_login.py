@@ -1,7 +1,5 @@
 """Tests for client credentials from the URL, from files and from the environment."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -6,8 +6,6 @@ which it was assigned to its consumer. It must never hold more than the prefetch
 The runs are long and seeded because failures take dozens of round trips to appear.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

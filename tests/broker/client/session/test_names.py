@@ -1,7 +1,5 @@
 """Tests for host name resolution: unresponsive DNS servers and names with several addresses."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests that an unexpected error in the I/O thread reaches the log and every waiting caller."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

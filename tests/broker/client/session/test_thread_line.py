@@ -1,7 +1,5 @@
 """Tests that only a few of a process's many I/O threads run at a time."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

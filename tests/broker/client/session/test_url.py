@@ -1,7 +1,5 @@
 """Tests for URL parsing and for errors that name the invalid part."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

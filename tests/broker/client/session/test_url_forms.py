@@ -1,7 +1,5 @@
 """Tests of `ca_data` and of URL lists, which clients, brokers and backends must parse alike."""
 
-from __future__ import annotations
-
 from urllib.parse import urlsplit
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for waking and waiting for the I/O thread, including under gevent and eventlet."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """Tests of the work that a session's I/O thread does, and skips, when a caller wakes it."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

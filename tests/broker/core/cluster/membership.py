@@ -1,7 +1,5 @@
 """Changes and inspects the members and leaders of an in-process cluster."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

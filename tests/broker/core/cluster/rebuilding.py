@@ -1,7 +1,5 @@
 """Rebuilds nodes of an in-process cluster, as their processes would."""
 
-from __future__ import annotations
-
 import itertools
 
 from broker.core.cluster.members.identity import (

@@ -1,7 +1,5 @@
 """An in-process cluster whose write latencies the test controls."""
 
-from __future__ import annotations
-
 from broker.core.cluster.disk_speed import WRITES
 from tests.broker.core.cluster.membership import SHARDS, settled, spread
 from tests.broker.three_nodes import ThreeNodes

@@ -1,7 +1,5 @@
 """Tests that failure detection allows extra time for a node processing a large message."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.server.engine import LARGE_BYTES

@@ -1,7 +1,5 @@
 """Tests that a clock that disagrees with the majority does not advance a shard's time."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

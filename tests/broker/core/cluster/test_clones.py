@@ -1,7 +1,5 @@
 """Tests which of two processes with one identity a node accepts."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a shard no longer needs its former voters once a move is reported as complete."""
 
-from __future__ import annotations
-
 from broker.config import raft_id
 from broker.core.cluster.members.changes import OK
 from broker.wire.peers import RaftRecord

@@ -1,7 +1,5 @@
 """Tests for relaying frames through a third node when the link between two nodes is down."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

@@ -1,7 +1,5 @@
 """Tests for operator control of leadership: draining nodes and transferring shards."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

@@ -1,7 +1,5 @@
 """Tests for the staggered election order after a leader's process appears to have died."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

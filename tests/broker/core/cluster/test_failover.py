@@ -1,7 +1,5 @@
 """Tests that failover after a crash does not wait for a timeout."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

@@ -1,7 +1,5 @@
 """Tests that a node's fatal error is reported to clients once the quorum is lost."""
 
-from __future__ import annotations
-
 from broker import protocol as p
 from broker.wire.features import NEWEST
 from tests.broker.three_nodes import ThreeNodes, hello

@@ -1,7 +1,5 @@
 """Tests for cluster bootstrap when the initial nodes' settings agree or differ."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

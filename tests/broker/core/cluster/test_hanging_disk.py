@@ -1,7 +1,5 @@
 """Tests for nodes with a hung disk, which are reachable but cannot count toward a quorum."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that an idle cluster sends fewer heartbeats but still detects a failed leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

@@ -1,7 +1,5 @@
 """Tests for leadership handover by a node cut off only from the leader of shard 0."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.wire.peers import AnyRecord, Detour

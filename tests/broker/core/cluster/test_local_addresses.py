@@ -1,7 +1,5 @@
 """Tests that a cluster on loopback addresses rejects nodes on other machines."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.broker.three_nodes import ThreeNodes

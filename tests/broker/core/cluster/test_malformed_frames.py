@@ -1,7 +1,5 @@
 """Tests that malformed frames add only a few log lines per minute."""
 
-from __future__ import annotations
-
 from tests.broker.three_nodes import ThreeNodes
 
 MINUTES = 2

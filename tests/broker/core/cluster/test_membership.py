@@ -1,7 +1,5 @@
 """Tests for membership changes and for trust in removed, wiped and unlisted nodes."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Tests for nodes with outdated or damaged data directories, and for the forks they can cause."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import pytest

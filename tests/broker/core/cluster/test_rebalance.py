@@ -1,7 +1,5 @@
 """Tests that rebalancing spreads replicas evenly and never reduces the replica count."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

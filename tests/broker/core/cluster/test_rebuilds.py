@@ -1,7 +1,5 @@
 """Tests that a node returns under its name with a new data directory, and when it must not."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Tests for repairing a data directory with verified copies from running peers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import lmdb

@@ -1,7 +1,5 @@
 """Tests for consistency audits: only a replica that differs from the majority stops."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

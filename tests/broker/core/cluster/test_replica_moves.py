@@ -1,7 +1,5 @@
 """Tests for the order and termination of the steps that move a group to new nodes."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests that a node reports the cluster as settled only once it knows all placements."""
 
-from __future__ import annotations
-
 from tests.broker.three_nodes import NODES, ThreeNodes
 
 

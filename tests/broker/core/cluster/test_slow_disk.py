@@ -1,7 +1,5 @@
 """Tests that leadership leaves a node with a slow disk and returns without flapping."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

@@ -1,7 +1,5 @@
 """Tests that leaders propose `Tick` commands only when a timer is due."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

@@ -1,7 +1,5 @@
 """Tests that `--cluster-nodes` adds no nodes to an existing cluster and logs a warning."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests that replicas are spread across the zones that the nodes report."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """A session on shard 0, and a reference implementation of topic matching."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker.core.metadata.machine import MetadataMachine

@@ -1,7 +1,5 @@
 """Tests of how a three-node cluster stores mutes."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

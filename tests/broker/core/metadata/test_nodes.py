@@ -1,7 +1,5 @@
 """Tests for the member list: the effect of each change, and its invariants."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

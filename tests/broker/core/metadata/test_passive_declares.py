@@ -1,7 +1,5 @@
 """Tests that passive and repeated declarations write to the log only when necessary."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

@@ -1,7 +1,5 @@
 """Tests for policy patterns, compared with `re` where the syntax has the same meaning."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for detecting policy settings that have no effect."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for routing by headers, exchange bindings, alternate exchanges and policies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from broker.core.metadata.machine import MetadataMachine
 from broker.core.shard.limits import Limits
 from broker.core.shard.machine import ShardMachine

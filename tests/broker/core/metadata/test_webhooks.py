@@ -1,7 +1,5 @@
 """Tests of the webhook operations on a three-node cluster."""
 
-from __future__ import annotations
-
 from broker import protocol as p
 from broker.wire.webhooks import WEBHOOKS
 from tests.broker.services.queues.fairness.key_cluster import TaskQueue

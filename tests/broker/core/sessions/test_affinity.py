@@ -1,7 +1,5 @@
 """Tests for redirecting latency-bound clients to the node that leads their queues."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the audit log, which records the user and outcome of each change."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

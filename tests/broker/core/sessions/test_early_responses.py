@@ -5,8 +5,6 @@ a publish or which steps remain. It must ignore these responses until the client
 operation.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

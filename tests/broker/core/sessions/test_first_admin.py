@@ -1,7 +1,5 @@
 """Tests for a new cluster's first user and for enabling security at bootstrap."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

@@ -1,7 +1,5 @@
 """Tests for the session handshake, including clients that contact several nodes."""
 
-from __future__ import annotations
-
 from broker import protocol as p
 from broker.core.metadata.machine import MetadataMachine
 from tests.broker.lock_cluster import LockCluster

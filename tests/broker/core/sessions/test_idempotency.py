@@ -6,8 +6,6 @@
 4. The client, which received no responses, repeats all its operations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any

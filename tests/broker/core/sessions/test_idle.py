@@ -1,7 +1,5 @@
 """Tests that idle clients add no work to loop iterations that serve other clients."""
 
-from __future__ import annotations
-
 from collections.abc import ValuesView
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that responses relayed in an earlier epoch of a session are dropped."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Tests for authentication and authorization on three nodes, with real password hashes."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the log reports only consumers that disconnected unexpectedly."""
 
-from __future__ import annotations
-
 from broker import protocol as p
 from broker.core.sessions.lost_clients_log import LostWorkers
 from broker.wire.commands import Outcome

@@ -1,7 +1,5 @@
 """Tests that work on all queues is done in short steps, and only when the answer needs it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests that a client learns the addresses of all nodes, including nodes started later."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from broker import protocol as p

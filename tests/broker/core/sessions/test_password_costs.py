@@ -1,7 +1,5 @@
 """Tests for storing scrypt parameters in password hashes, and for hashes without them."""
 
-from __future__ import annotations
-
 import hashlib
 
 import msgspec

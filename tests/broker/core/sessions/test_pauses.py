@@ -1,7 +1,5 @@
 """Tests for showing when and by whom a queue was paused, based on the audit logs."""
 
-from __future__ import annotations
-
 import msgspec
 
 from broker.core.sessions.pauses import latest_pause_changes, with_pauses

@@ -1,7 +1,5 @@
 """Tests that queries reach their shard's leader despite failures and never read stale state."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for reconnect storms: the cost per client, and when grace periods are paused."""
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from collections.abc import Callable

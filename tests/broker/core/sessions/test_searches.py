@@ -1,7 +1,5 @@
 """Tests that searches yield to the reads and writes of applications, and still finish."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

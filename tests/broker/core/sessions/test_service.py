@@ -1,7 +1,5 @@
 """Tests that a node calls a service only for the hooks and commands that it declares."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

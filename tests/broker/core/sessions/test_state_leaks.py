@@ -4,8 +4,6 @@ The test walks every object reachable from an engine and compares the state mach
 so it also finds leaks in components that it does not name.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from typing import Any
 

@@ -13,8 +13,6 @@ ended 100                     keys expired at this time          caches      key
 A key belongs to the cache `c` unless it names another one, as in `d:a`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from broker.core.shard.machine import ShardMachine

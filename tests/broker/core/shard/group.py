@@ -1,7 +1,5 @@
 """Drives a shard's maintenance without Raft."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -10,8 +10,6 @@ leases                        all leases                 asked 8.3    the state 
 deadlocks                     recorded deadlocks
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from broker.core.shard.machine import ShardMachine

@@ -10,8 +10,6 @@ list q1                                     all messages, by state
 transfers
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -7,8 +7,6 @@ grow 8.7 g y [ttl=60]                 end 8.8 g
 key a               the value of a key         chord g     the IDs of the chord's parts
 """
 
-from __future__ import annotations
-
 from broker.core.shard.machine import ShardMachine
 from broker.services.results.machine import ResultMachine
 from broker.services.results.routes import group_digest, key_digest, part_digest

@@ -15,8 +15,6 @@ Blocks are separated by blank lines. `REWRITE=1 pytest tests/broker/core/shard` 
 output to the files; review that diff as carefully as code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that the leader decodes a message only once if a consumer is already waiting."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

@@ -1,7 +1,5 @@
 """Tests that limits are replicated, so that differently configured replicas agree."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import msgspec

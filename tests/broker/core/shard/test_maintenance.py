@@ -4,8 +4,6 @@ The shard consists of only a state machine and its storage. Each `Group.entry` c
 and applies one entry. The sweeper's writes pass through the store's own validation.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for when memory-only queues keep and release message bodies."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for the order in which a shard's inbox proposes the commands of its sessions."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests that rates and holds continue, and are not exceeded, while a shard's time is stopped."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import msgspec

@@ -5,8 +5,6 @@ permanently. These tests use seeded random commands; `test_states.py` checks the
 correctness.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

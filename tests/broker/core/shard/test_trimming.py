@@ -1,7 +1,5 @@
 """Tests that the sweeper trims a removed task to what a worker needs to finalize it."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

@@ -1,7 +1,5 @@
 """Tests that `SortedKeys` behaves like a sorted set under insertions and removals."""
 
-from __future__ import annotations
-
 import random
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Tests for the bucket counts of duration histograms and for merging them."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

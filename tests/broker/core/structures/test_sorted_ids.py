@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import random
 from bisect import bisect_left
 from collections.abc import Callable

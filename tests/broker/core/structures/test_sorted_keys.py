@@ -1,7 +1,5 @@
 """Property test that compares the packed `KeyTable` with a dict, using very small chunks."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

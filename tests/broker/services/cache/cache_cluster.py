@@ -1,7 +1,5 @@
 """An in-process cluster with scripted cache clients."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker import protocol as p

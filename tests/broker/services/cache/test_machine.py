@@ -4,8 +4,6 @@ The model stores complete values and key ownership, and the whole state is compa
 A second machine is repeatedly restored from snapshots.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

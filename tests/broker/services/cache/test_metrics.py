@@ -1,7 +1,5 @@
 """Tests for cache metrics and their totals across nodes."""
 
-from __future__ import annotations
-
 from prometheus_client.core import Metric
 
 from broker.services.cache.metrics import CacheCounts, cache_families

@@ -1,7 +1,5 @@
 """Tests that cache writes wait for all copies to be invalidated, even across failovers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

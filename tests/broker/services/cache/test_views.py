@@ -1,7 +1,5 @@
 """Tests for cache inspection on three engines: copy holders, waiters and counters."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

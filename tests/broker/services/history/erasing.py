@@ -1,7 +1,5 @@
 """Erases runs in an in-process cluster, and reads the data that is left."""
 
-from __future__ import annotations
-
 import zlib
 
 import msgspec

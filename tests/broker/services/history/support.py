@@ -1,7 +1,5 @@
 """Sample data and assertions for the tests of the task history."""
 
-from __future__ import annotations
-
 import random
 import string
 

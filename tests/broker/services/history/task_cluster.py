@@ -6,8 +6,6 @@ ann.run([end("pay"), ...])                 publishes, receives and acknowledges 
 ann.tasks.history()                        the `client.tasks` API
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Any

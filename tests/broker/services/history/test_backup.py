@@ -1,7 +1,5 @@
 """Tests that task data survives a restore from a backup or a recovery from surviving disks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for attributing lost workers to a task's message."""
 
-from __future__ import annotations
-
 from broker.services.history.crash_suspects import CrashSuspects
 from broker.wire.tasks import DAY_MS, GoneWorker, LostTask
 

@@ -1,7 +1,5 @@
 """Tests of erasing runs and last errors, on replicas that run in one process."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of how a cluster counts expected errors."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.health.task_checks import failing_share

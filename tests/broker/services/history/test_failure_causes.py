@@ -1,7 +1,5 @@
 """Tests that failure causes ignore random IDs and that the number of causes is bounded."""
 
-from __future__ import annotations
-
 import random
 import string
 from collections import Counter

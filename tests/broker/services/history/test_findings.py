@@ -1,7 +1,5 @@
 """Tests for the health checks that report failing or slow tasks and lost workers."""
 
-from __future__ import annotations
-
 from uuid import NAMESPACE_OID, uuid4, uuid5
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the history hides the arguments of runs that did not fail, and still finds them."""
 
-from __future__ import annotations
-
 import zlib
 from functools import partial
 

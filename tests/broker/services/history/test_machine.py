@@ -1,7 +1,5 @@
 """Tests that each run is recorded once on every replica, within the history's limits."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for the task name and IDs under which a run is recorded."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.task_model.headers import DJANGO_RUNNER, build_run_record

@@ -1,7 +1,5 @@
 """Tests that failures outlive successes in the history, together with their later final runs."""
 
-from __future__ import annotations
-
 import random
 import uuid
 from collections import Counter

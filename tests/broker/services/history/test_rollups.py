@@ -1,7 +1,5 @@
 """Tests that rollups make task statistics cheaper to read without changing them."""
 
-from __future__ import annotations
-
 import math
 import random
 import time

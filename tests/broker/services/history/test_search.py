@@ -1,7 +1,5 @@
 """Tests that history searches match a naive filter over all runs, for any page size."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections import Counter

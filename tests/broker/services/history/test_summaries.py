@@ -1,7 +1,5 @@
 """Tests for the size limit of the history's index."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 

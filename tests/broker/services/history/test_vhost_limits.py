@@ -1,7 +1,5 @@
 """Tests that task name, deploy and worker record limits apply per virtual host."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

@@ -1,7 +1,5 @@
 """Tests for the records of disconnected workers: checkpoints and mass disconnects."""
 
-from __future__ import annotations
-
 import itertools
 
 import msgspec

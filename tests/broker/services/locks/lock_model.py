@@ -9,8 +9,6 @@ wrong. It adopts two of the product's choices after validating them: the token o
 victim of each deadlock.
 """
 
-from __future__ import annotations
-
 from copy import copy
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias

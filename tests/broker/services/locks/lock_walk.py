@@ -5,8 +5,6 @@ deadlocks are frequent and varied: they involve locks and permits, holds and que
 owners with one or several waits.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from hashlib import blake2b
 from random import Random

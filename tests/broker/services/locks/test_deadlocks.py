@@ -1,7 +1,5 @@
 """Tests for deadlock detection and for the bounds, cost and determinism of `LockMachine`."""
 
-from __future__ import annotations
-
 import gc
 import os
 import subprocess

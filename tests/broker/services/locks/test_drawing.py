@@ -3,8 +3,6 @@
 To regenerate the table, run `python -m tests.broker.services.locks.test_drawing`.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from broker.services.locks.transitions import OwnerState

@@ -1,7 +1,5 @@
 """Tests for rendering the wait-for graph as text and DOT, and for finding its cycles."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 

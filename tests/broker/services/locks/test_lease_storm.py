@@ -5,8 +5,6 @@ delayed or duplicated. Leaders are partitioned or transfer leadership. Clients r
 Each seed produces a different fault schedule.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

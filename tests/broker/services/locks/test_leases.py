@@ -1,7 +1,5 @@
 """Tests that leases expire without renewal but never early, even across leader changes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -3,8 +3,6 @@
 Two replicas apply every entry, and the second is repeatedly restored from a snapshot.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for lock counters and for the metrics of the shards that a node leads."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client.core import Metric

@@ -1,7 +1,5 @@
 """Tests that lock outcomes are pushed to clients, and can be polled if a notification is lost."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

@@ -1,7 +1,5 @@
 """Tests that lock pages list each lock once, in order, with bounded work per page."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for merging the partial lock pages of several shards."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

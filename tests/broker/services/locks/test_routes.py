@@ -1,7 +1,5 @@
 """Tests for the validation of lock operations on the client's node."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

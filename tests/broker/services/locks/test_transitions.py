@@ -5,8 +5,6 @@ Every event is applied once in every reachable state. Each step is compared with
 request numbers and times are equivalent, because they allow the same transitions.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """Tests for lock inspection on three engines: size limits and counters."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """In-process clusters and clients for the tests of queues."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

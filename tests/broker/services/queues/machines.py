@@ -1,7 +1,5 @@
 """A queue state machine, by default with small limits."""
 
-from __future__ import annotations
-
 from broker.core.shard.limits import Limits
 from broker.core.shard.machine import ShardMachine
 from broker.server.services import MACHINES

@@ -4,8 +4,6 @@ The model shares only the commands with the state machine. It does not predict w
 receives a message, but checks that the choice is valid.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from broker.wire import effects as e

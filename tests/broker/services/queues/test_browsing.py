@@ -1,7 +1,5 @@
 """Tests for browsing messages: ordering, paging, size limits and arbitrary content."""
 
-from __future__ import annotations
-
 from datetime import datetime, timezone
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that dead-letter headers follow RabbitMQ's documented format."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a queue is declared by one entry in shard 0 and created lazily in its shard."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

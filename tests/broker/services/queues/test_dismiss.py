@@ -1,7 +1,5 @@
 """Tests that a dismissed task leaves its queue without being delivered, finalized or recorded."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

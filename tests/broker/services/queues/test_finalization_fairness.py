@@ -1,7 +1,5 @@
 """Tests that a steady stream of removed tasks does not starve the finalization of others."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

@@ -4,8 +4,6 @@ The model finds the next message by sorting and keeps each message in exactly on
 flight or removed. It shares only the commands with the state machine.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

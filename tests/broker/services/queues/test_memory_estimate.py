@@ -1,7 +1,5 @@
 """Tests for the memory size that a full node reports for a queue."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

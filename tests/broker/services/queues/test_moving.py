@@ -1,7 +1,5 @@
 """Tests that a move is rejected if its destination is known to match no queue."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

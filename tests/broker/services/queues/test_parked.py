@@ -1,7 +1,5 @@
 """Tests that many parked messages do not slow down the queries of a queue."""
 
-from __future__ import annotations
-
 from broker.services.queues.machine import QueueMachine
 from broker.wire.commands import QueueCreate
 from broker.wire.queues import MessageState, Reason

@@ -1,7 +1,5 @@
 """Tests for finalizing and recording tasks that leave their queue without having run."""
 
-from __future__ import annotations
-
 import uuid
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests for policies, from the client's operation to the queue settings on each shard."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for per-queue message rates, which are averaged over the last few seconds."""
 
-from __future__ import annotations
-
 from broker.services.queues.rates import SLICE_MS, SLICES, Rate, Rates
 
 

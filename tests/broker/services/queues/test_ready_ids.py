@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import sys
 from array import array
 from bisect import insort

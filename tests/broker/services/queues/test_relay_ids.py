@@ -1,7 +1,5 @@
 """Tests for the second deduplication ID and the released IDs, with which a relay resends safely."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for deriving and validating queue settings from arguments and policies."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.wire.settings import (

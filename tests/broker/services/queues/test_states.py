@@ -4,8 +4,6 @@ Two replicas apply every entry and are compared with a reference model. The seco
 restored from a snapshot.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for messages that are delivered only so that their tasks reach a final state."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.core.shard.machine import ShardMachine

@@ -1,7 +1,5 @@
 """Tests that finding a task costs the same, however many messages and queues there are."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

@@ -1,7 +1,5 @@
 """Tests that due work is processed in bounded steps and identically on all replicas."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.core.shard.limits import Limits

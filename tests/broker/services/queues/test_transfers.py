@@ -5,8 +5,6 @@
 Despite any failure in between, each message must reach its destination exactly once.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests that result and cache bodies stay on disk while needed and are then deleted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests that a full result store evicts its oldest results instead of rejecting new ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.services.results.machine import SEARCHED_MAX

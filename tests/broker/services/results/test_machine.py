@@ -4,8 +4,6 @@ The model keeps whole values, expires them with a full scan, and stores chords a
 second replica is repeatedly restored from snapshots.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

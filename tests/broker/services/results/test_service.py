@@ -1,7 +1,5 @@
 """Tests for storing, reading and watching results on a three-node cluster."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -5,8 +5,6 @@ simulated: kqueue, which Linux lacks, and `spawn` as the default start method of
 """
 
 # ruff: noqa: F401
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import fcntl

@@ -6,8 +6,6 @@ behavior, such as paths, signals and process creation, are not simulated.
 """
 
 # ruff: noqa: F401
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import getpass

@@ -1,7 +1,5 @@
 """Tests that a large fleet sends fewer heartbeat events, and still appears alive."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests of retries, chain steps and chord bodies while the broker is down or full."""
 
-from __future__ import annotations
-
 import logging
 import uuid
 from collections.abc import Iterator

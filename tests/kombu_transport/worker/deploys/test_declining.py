@@ -1,7 +1,5 @@
 """Tests of rolling deploys and paused tasks with real nodes and workers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

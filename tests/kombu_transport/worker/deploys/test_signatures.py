@@ -1,7 +1,5 @@
 """Tests of which calls a worker accepts for each way of defining a task."""
 
-from __future__ import annotations
-
 import functools
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Tests of read-ahead, the reserve, queue order and `worker_disable_prefetch` with real workers."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Tests of read-ahead, with which a worker exceeds its prefetch count for short tasks."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that workers dead-letter a task after its final failure, and only then."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that every task reaches a final state, even if its worker is killed mid-run."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that removed, merged, unknown and unreadable tasks reach a final state."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 from pathlib import Path

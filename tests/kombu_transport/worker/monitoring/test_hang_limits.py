@@ -1,7 +1,5 @@
 """Tests of how long a run may take before it is reported as hung."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.task_model.headers import build_run_record

@@ -1,7 +1,5 @@
 """Tests what an operator sees and can stop while real workers hold tasks or reconnect."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ yields its operations on the `Cluster`, so a fault or another actor can come bet
 actor is identified by the answers that it has received, which makes equal states comparable.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from types import SimpleNamespace
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Tests the limits of the hashes that a worker adds for truncated arguments."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.wire.hashed_text import HashedSearch, decode_hashed_text

@@ -1,7 +1,5 @@
 """Tests that an exception in a task's `throws` is not treated as an incident."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 

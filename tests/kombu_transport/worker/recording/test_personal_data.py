@@ -3,8 +3,6 @@
 The caller has none of the tasks, so positional secrets are left to the worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that workers record each run's outcome, with early and late acknowledgement."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

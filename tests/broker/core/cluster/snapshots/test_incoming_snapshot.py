@@ -1,7 +1,5 @@
 """Tests for `IncomingSnapshot`: the parts it requests, accepts and resumes from."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.core.cluster.snapshots.incoming_snapshot import (

@@ -1,7 +1,5 @@
 """Tests for `SnapshotSender`, which serves live message bodies and checkpoint chunks."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

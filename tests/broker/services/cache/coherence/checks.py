@@ -1,7 +1,5 @@
 """Invariants that must hold in every state."""
 
-from __future__ import annotations
-
 from broker.wire.cache import READABLE, Copy
 from tests.broker.services.cache.coherence.plan import Kind, Plan
 from tests.broker.services.cache.coherence.session import OWN

@@ -1,7 +1,5 @@
 """Transitions of the shard's log: applying entries and changing leaders."""
 
-from __future__ import annotations
-
 from broker.wire.cache import KeyEvent, KeyState
 from tests.broker.services.cache.coherence.directory import answer_return, turn
 from tests.broker.services.cache.coherence.plan import Kind, Plan, Rule

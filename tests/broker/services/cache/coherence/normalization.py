@@ -1,7 +1,5 @@
 """Normalization of equivalent states. Only the order of log indexes and numbers matters."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from tests.broker.services.cache.coherence.world import (

@@ -1,7 +1,5 @@
 """Scenarios for the model checker: session operations, faults and protocol rules."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple
 

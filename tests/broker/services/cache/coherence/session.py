@@ -1,7 +1,5 @@
 """Transitions of a session. Each returns the next state, or None if it is not enabled."""
 
-from __future__ import annotations
-
 from broker.wire.cache import READABLE, STEPS, CacheLease, Copy, CopyAction, CopyEvent
 from tests.broker.services.cache.coherence.plan import Kind, Plan, Rule
 from tests.broker.services.cache.coherence.world import (

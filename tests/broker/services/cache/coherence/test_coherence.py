@@ -1,7 +1,5 @@
 """Exhaustive checks of small cache coherence scenarios, and that each protocol rule is needed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Breadth-first search of the state space, so that a violation has the shortest trace."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 

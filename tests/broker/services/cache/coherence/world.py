@@ -5,8 +5,6 @@ as messages. Instead, the directory may handle any unanswered request at any tim
 covers loss, delay, duplication and reordering.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Any, NamedTuple, TypeVar
 

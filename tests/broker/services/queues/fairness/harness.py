@@ -1,7 +1,5 @@
 """A state machine with one queue that has fairness keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 from typing import Any

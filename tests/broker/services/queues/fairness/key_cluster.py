@@ -1,7 +1,5 @@
 """Publishes tasks with fairness keys to an in-process cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker import protocol as p

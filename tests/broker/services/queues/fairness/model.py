@@ -4,8 +4,6 @@ The model shares only the commands with the state machine. It keeps every key an
 indefinitely and recounts the running tasks for each decision.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """Tests that a backup preserves fairness keys, their settings and their holds."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

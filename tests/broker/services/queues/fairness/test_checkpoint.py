@@ -1,7 +1,5 @@
 """Tests the checkpoint of a queue with many fairness keys."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.services.queues.fairness import checkpoint

@@ -1,7 +1,5 @@
 """Tests that a queue's demand equals what a worker with unlimited capacity would receive."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that a Celery task counts toward concurrency and rate limits only if it does work."""
 
-from __future__ import annotations
-
 from datetime import datetime, timezone
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for fairness keys in combination with other queue features, and for key cleanup."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.errors import Code

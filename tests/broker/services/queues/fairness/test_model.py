@@ -3,8 +3,6 @@
 A second replica is restored from a snapshot before each entry and must reach the same state.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import count
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for fairness keys on a three-node cluster: validation and rolling upgrades."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker import protocol as p

@@ -1,7 +1,5 @@
 """Tests of purging one fairness key, in a queue's state machine and in a three-node cluster."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

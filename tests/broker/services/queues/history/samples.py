@@ -1,7 +1,5 @@
 """Builds and reads samples of the queue history."""
 
-from __future__ import annotations
-
 from broker.services.queues.history.tables import pack_table
 from broker.services.queues.history.tiers import HistorySlice, HistoryTiers
 from broker.wire.queue_history import QueueRow, QueueTable

@@ -1,7 +1,5 @@
 """Tests for the queue history on a three-node cluster with virtual time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

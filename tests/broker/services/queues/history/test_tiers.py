@@ -1,7 +1,5 @@
 """Tests for a node's copy of the queue history: coarsening, retention and the limit on queues."""
 
-from __future__ import annotations
-
 from broker.services.queues.history.tables import find_row, merge_tables, pack_table
 from broker.services.queues.history.tiers import HistorySlice, HistoryTiers
 from broker.wire.queue_history import SAMPLE_MS, QueueRow, QueueTable

@@ -1,7 +1,5 @@
 """A shard with one queue, for the tests of paused and declined tasks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

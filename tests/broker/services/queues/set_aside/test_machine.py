@@ -1,7 +1,5 @@
 """Tests of paused and declined tasks in a queue's state machine."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.services.queues.set_aside import commands

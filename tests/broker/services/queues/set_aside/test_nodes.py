@@ -1,7 +1,5 @@
 """Tests of pausing tasks on a three-node cluster: validation, the leader's part and upgrades."""
 
-from __future__ import annotations
-
 from broker import protocol as p
 from broker.core.sessions.notices import SessionNotifier
 from broker.core.shard.shard import Shard

@@ -1,7 +1,5 @@
 """Seeded random walks that combine paused and declined tasks with every other queue feature."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

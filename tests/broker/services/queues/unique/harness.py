@@ -1,7 +1,5 @@
 """A shard with one queue, for the tests of unique tasks."""
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reference model of unique tasks, which recomputes everything from lists of calls."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

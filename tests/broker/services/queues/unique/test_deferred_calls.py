@@ -1,7 +1,5 @@
 """Tests for calls of a unique task that have their caller's own ETA."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.wire import commands as c

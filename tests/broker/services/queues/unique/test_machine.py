@@ -1,7 +1,5 @@
 """Tests for unique tasks in combination with other queue features, and at their limits."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.services.queues.finalize import pending

@@ -1,7 +1,5 @@
 """Property tests that compare deliveries and the fate of each call with a reference model."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for unique tasks on a three-node cluster: validation, dead letters and upgrades."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

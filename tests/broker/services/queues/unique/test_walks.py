@@ -1,7 +1,5 @@
 """Seeded random walks that combine unique tasks with every other queue feature."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker.services.queues.unique import unique_queue

@@ -1,7 +1,5 @@
 """A random walk that compares unique tasks with their model."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 
