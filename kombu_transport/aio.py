@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 from celery._state import get_current_app
 from celery.backends.base import DisabledBackend
@@ -40,11 +40,8 @@ POLL_S: Final = 0.5
 
 _IS_SENDING: Final = ContextVar("raftmq_is_sending", default=False)
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
-
-async def run_sync(function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+async def run_sync[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a blocking function from an async task, in the thread that Celery gave that task.
 
     `await run_sync(self.retry, countdown=5)` is the awaitable form of `self.retry(countdown=5)`,
@@ -55,7 +52,7 @@ async def run_sync(function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.k
     if (run := CURRENT_RUN.get()) is None:
         return await asyncio.to_thread(function, *args, **kwargs)
 
-    def call() -> _T:
+    def call() -> T:
         adopt_locals()
         return function(*args, **kwargs)
 

@@ -15,7 +15,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import timedelta
 from functools import wraps
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
@@ -53,13 +53,14 @@ OPTIONS: Final = OPTION_NAMES | {"IGNORE_EXCEPTIONS", "MAX_ENTRIES", "CULL_FREQU
 
 _IGNORABLE: Final = (Unavailable, ResourceExhausted)
 _END_MARK: Final = "raftmq0end0of0pattern"
-_Method = TypeVar("_Method", bound=Callable[..., Any])
 
 
-def _ignorable(fallback: Callable[[], object] = lambda: None) -> Callable[[_Method], _Method]:
+def _ignorable[Method: Callable[..., Any]](
+    fallback: Callable[[], object] = lambda: None,
+) -> Callable[[Method], Method]:
     """Make a method return `fallback()` after an error that `IGNORE_EXCEPTIONS` covers."""
 
-    def decorate(method: _Method) -> _Method:
+    def decorate(method: Method) -> Method:
         @wraps(method)
         def call(self: RaftMQCache, *args: Any, **kwargs: Any) -> Any:
             try:
@@ -68,7 +69,7 @@ def _ignorable(fallback: Callable[[], object] = lambda: None) -> Callable[[_Meth
                 self._raise_unless_ignored(error)
                 return fallback()
 
-        return cast(_Method, call)
+        return cast(Method, call)
 
     return decorate
 

@@ -24,7 +24,6 @@ and must never be reused. New fields must go at the end and have a default.
 """
 
 from enum import IntEnum
-from typing import TypeAlias
 
 import msgspec
 
@@ -260,7 +259,7 @@ class ReadIndexReply(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=Fa
     index: int
 
 
-Message: TypeAlias = (
+Message = (
     AppendRequest
     | AppendReply
     | AppendReject

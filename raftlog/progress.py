@@ -15,10 +15,10 @@ optimistically pipelines appends up to the in-flight window. In SNAPSHOT, it sen
 
 from collections import deque
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import StrEnum
 
 
-class ProgressState(str, Enum):
+class ProgressState(StrEnum):
     """The mode in which the leader replicates to a follower."""
 
     PROBE = "probe"

@@ -1,7 +1,7 @@
 """The values that a Raft node returns to the application that drives it: `Ready` and `Status`."""
 
 from dataclasses import dataclass
-from enum import Enum
+from enum import StrEnum
 
 import msgspec
 
@@ -9,7 +9,7 @@ from raftlog.messages import Entry, HardState, Membership, Message, Snapshot
 from raftlog.progress import ProgressState
 
 
-class Role(str, Enum):
+class Role(StrEnum):
     """A node's role in the current term."""
 
     FOLLOWER = "follower"

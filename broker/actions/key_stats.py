@@ -4,7 +4,7 @@ import heapq
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -37,7 +37,7 @@ REQUEST_S: Final = 1.5
 """Time in seconds after which an HTTP request stops searching the history."""
 DEFAULT_PERIOD_MS: Final = 3_600_000
 
-QueueAndKey: TypeAlias = tuple[str, str]
+type QueueAndKey = tuple[str, str]
 
 
 class KeyStats(KeyView, frozen=True, kw_only=True):

@@ -6,7 +6,7 @@ change has taken effect.
 """
 
 from collections.abc import Callable
-from typing import Annotated, Final, NamedTuple, TypeAlias
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -22,7 +22,7 @@ from broker.wire.status import ClusterStatus, MemberStatus, ShardMove, decode_cl
 MEMBERS_SAFE: Final = 3
 """Minimum number of members that a cluster needs to survive the failure of one node."""
 
-HttpGet: TypeAlias = Callable[[str], bytes]
+type HttpGet = Callable[[str], bytes]
 """A function that sends a GET request for a path and returns the response body."""
 NodeName = Annotated[str, InCommand(name="name")]
 ReplicaCount = Annotated[int, Meta(ge=1, le=64)]

@@ -4,11 +4,9 @@ import threading
 import time
 from collections.abc import Callable, Hashable
 from concurrent.futures import Future
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from broker.system.background import start_timer
-
-T = TypeVar("T")
 
 SLOW_S: Final = 0.05
 """Duration from which a search's result is kept. Faster searches always return current data."""
@@ -19,7 +17,7 @@ SEARCHES_MAX: Final = 8
 """Maximum number of shared searches. Further ones run separately for each request."""
 
 
-class SharedSearches(Generic[T]):
+class SharedSearches[T]:
     """A thread-safe cache that limits a repeated search to about 5% of the time.
 
     A timer deletes each result, so that erased data does not stay in memory until the next request.

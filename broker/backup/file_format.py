@@ -18,7 +18,7 @@ from hashlib import blake2b
 from pathlib import Path
 from struct import Struct
 from types import TracebackType
-from typing import Any, BinaryIO, Final, NamedTuple, TypeVar
+from typing import Any, BinaryIO, Final, NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -33,9 +33,6 @@ _HEAD: Final = Struct("<II")
 DIGEST_BYTES: Final = 16
 MODE: Final = 0o600
 """Only the owner may read a backup, because it contains password hashes and all messages."""
-
-T = TypeVar("T")
-Part = TypeVar("Part", CheckpointPart, BodiesPart, EntriesPart)
 
 
 class CorruptBackup(RaftMQError):
@@ -117,7 +114,7 @@ class BackupWriter:
         self._write(_HEAD.pack(len(data), crc32(data)))
         self._write(data)
 
-    def finish(self, end: BackupEnd, verify: Callable[[Path], T]) -> T:
+    def finish[T](self, end: BackupEnd, verify: Callable[[Path], T]) -> T:
         """Write the last record, verify the file, and rename it to its final name.
 
         Return the result of `verify`. Raise `OSError` if a write fails.
@@ -212,7 +209,9 @@ class Backup:
     ) -> None:
         self._file.close()
 
-    def parts(self, kind: type[Part], shard: int) -> Iterator[Part]:
+    def parts[Part: (CheckpointPart, BodiesPart, EntriesPart)](
+        self, kind: type[Part], shard: int
+    ) -> Iterator[Part]:
         """Yield a shard's parts of one kind, in the order in which they were written."""
         decoder = msgspec.msgpack.Decoder(kind)
         for offset, length in self._parts.get((kind.__struct_config__.tag, shard), ()):  # type: ignore[arg-type]

@@ -7,7 +7,6 @@ because each read scans a shard's part of the backup.
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import TypeAlias
 
 from msgspec import Raw
 
@@ -28,7 +27,7 @@ from broker.wire import commands as c
 from broker.wire.cache import APPLICATIONS_KEY, ENTRIES_CACHE, RUNS_CACHE
 from broker.wire.placement import cache_key
 
-_EntryName: TypeAlias = tuple[str, str]
+type _EntryName = tuple[str, str]
 """The names of an application and of one of its entries."""
 
 

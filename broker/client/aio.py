@@ -12,7 +12,7 @@ concurrently. Each asyncio task is a separate lock owner unless `owner` is set.
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from broker.client.locks.base_lock import BaseLock, Own, Wait
 from broker.client.locks.calls import HeldLock, OnLoss
@@ -24,8 +24,6 @@ from broker.client.session.io_thread import IoThread, raise_copy, timeout_error
 from broker.client.session.session import Session
 from broker.system.futures import start_task
 from broker.wire.locks import Mode
-
-T = TypeVar("T")
 
 __all__ = ["AsyncElection", "AsyncLeadership", "AsyncLock", "AsyncLocks"]
 
@@ -51,7 +49,7 @@ class _AsyncWaitStrategy(WaitStrategy):
             raise_copy(call.error)
         return call.value
 
-    async def run_blocking(self, function: Callable[[], T]) -> T:
+    async def run_blocking[T](self, function: Callable[[], T]) -> T:
         return await asyncio.to_thread(function)
 
     async def compute(self, function: Callable[[], Any]) -> Any:

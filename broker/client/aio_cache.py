@@ -9,7 +9,7 @@ of the `Client`, which threads may use concurrently.
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from copy import copy
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from broker.client.aio import ASYNC_WAITS, AsyncLocks
 from broker.client.cache.cache import Cache, CacheStats
@@ -20,9 +20,6 @@ from broker.client.cache.plans import Plan
 from broker.client.session.checks import check_key, checked_seconds, checked_wait, signature_of
 
 __all__ = ["AsyncCache", "AsyncMemoized"]
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class AsyncCache:
@@ -119,7 +116,7 @@ class AsyncCache:
         """
         return await self._cache.read_or_compute(self._locks, *args, **options)
 
-    def memoize(
+    def memoize[**P, T](
         self, ttl: float = 0.0, *, key: Key = None, name: str = "", wait: float | None = WAIT
     ) -> Callable[[Callable[P, Awaitable[T]]], AsyncMemoized[P, T]]:
         """Return a decorator that caches the results of a coroutine function.
@@ -136,11 +133,11 @@ class AsyncCache:
         """Return this process's statistics for the cache. See `Cache.stats`."""
         return self._cache.stats()
 
-    async def _run(self, plan: Plan[T], timeout: float | None) -> T:
+    async def _run[T](self, plan: Plan[T], timeout: float | None) -> T:
         return await self._cache.execute_plan(plan, timeout)
 
 
-class AsyncMemoized(BaseMemoized[P, Awaitable[T]]):
+class AsyncMemoized[**P, T](BaseMemoized[P, Awaitable[T]]):
     """A coroutine function whose results are cached, created by `AsyncCache.memoize`."""
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:

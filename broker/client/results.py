@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from broker import protocol as p
 from broker.client.result_watches import KEYS_PER_OPERATION, Watcher
@@ -48,10 +48,8 @@ Further calls block until the oldest operation completes.
 WRITES_PER_BATCH = 256
 """Maximum number of unconfirmed writes of a bulk call, which a node may handle in one iteration."""
 
-T = TypeVar("T")
 
-
-class Asked(Call, Generic[T]):
+class Asked[T](Call):
     """Future for the result of a `*_nowait` operation."""
 
     __slots__ = ("_io", "_read", "_timeout")
@@ -80,7 +78,7 @@ class Asked(Call, Generic[T]):
 
 
 @dataclass(slots=True)
-class _Request(Generic[T]):
+class _Request[T]:
     """A validated request, shared by the blocking and `*_nowait` variants of a method."""
 
     build: Build
@@ -357,10 +355,10 @@ class Results:
         """
         self._session.io_thread().wait_until_sent()
 
-    def _execute(self, request: _Request[T]) -> T:
+    def _execute[T](self, request: _Request[T]) -> T:
         return request.read(self._call(request.build, request.timeout))
 
-    def _submit(self, request: _Request[T]) -> Asked[T]:
+    def _submit[T](self, request: _Request[T]) -> Asked[T]:
         build, timeout = request.build, request.timeout
         check_sendable(build(0))
         io, ends = self._session.io_thread(timeout), self._deadline(timeout)

@@ -14,7 +14,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from msgspec import Raw
@@ -45,9 +45,9 @@ _APPLICATION_BYTES_MAX: Final = 200
 _BUCKETS_PER_READ: Final = 64
 _KEYS_PER_CALL: Final = 1000
 
-Stored: TypeAlias = "Entry | str"
+type Stored = Entry | str
 """An entry, or the reason why it cannot be read."""
-Change: TypeAlias = Callable[[str, "Stored | None"], "Entry | None"]
+Change = Callable[[str, "Stored | None"], "Entry | None"]
 """Maps an entry's name and current value to its new value, where None means that it is absent."""
 
 _decode_bucket = msgspec.json.Decoder(dict[str, Raw]).decode

@@ -8,7 +8,7 @@ a readable form in "arguments" and the exact form, as base64-encoded MessagePack
 
 from base64 import b64decode, b64encode
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
@@ -16,7 +16,7 @@ from broker.wire.base import displayable_table
 from broker.wire.status import WholeArguments
 
 PACKED: Final = "packed_arguments"
-_Key: TypeAlias = "tuple[str, str, tuple[str, ...], bytes]"
+type _Key = tuple[str, str, tuple[str, ...], bytes]
 
 
 class FullArgumentIndex:

@@ -9,7 +9,7 @@ import json
 from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -195,7 +195,6 @@ _OTHER_FIELDS: Final[dict[type, tuple[str, ...]]] = {
     UserDefinition: ("tags", "limits", "password_hash", "hashing_algorithm"),
 }
 """Fields of RabbitMQ's entries that the structs lack."""
-_T = TypeVar("_T", bound=msgspec.Struct)
 _OF_QUEUES: Final = frozenset(POLICY_SETTINGS)
 _REASONS: Final = {
     "ha-": "queues are always replicated",
@@ -264,7 +263,7 @@ class _Reader:
                 raise InvalidDefinitions(f"{key}, entry {number}: expected an object")
             yield f"{key}, entry {number}", entry
 
-    def _convert(self, kind: type[_T], place: str, entry: dict[str, Any]) -> _T:
+    def _convert[T: msgspec.Struct](self, kind: type[T], place: str, entry: dict[str, Any]) -> T:
         """Convert an entry to a struct. RabbitMQ writes empty tables as `[]`, which is accepted."""
         entry = {
             key: {} if value == [] else value for key, value in entry.items() if value is not None
@@ -281,7 +280,9 @@ class _Reader:
         except msgspec.ValidationError as error:
             raise _invalid_entry(place, entry, error) from error
 
-    def _report_unknown_fields(self, kind: type[_T], place: str, entry: dict[str, Any]) -> None:
+    def _report_unknown_fields[T: msgspec.Struct](
+        self, kind: type[T], place: str, entry: dict[str, Any]
+    ) -> None:
         known = (*kind.__struct_encode_fields__, *_OTHER_FIELDS.get(kind, ()), PACKED)
         for name in entry:
             if name not in known:

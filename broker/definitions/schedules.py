@@ -1,6 +1,6 @@
 """Converts between stored schedule entries and the `schedules` section of a definitions file."""
 
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -11,7 +11,7 @@ from broker.errors import ConfigError
 if TYPE_CHECKING:
     from broker.client.schedules import Entry
 
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _SHARED_FIELDS: Final = (
     *("task", "args", "kwargs", "options", "cron", "every"),
     *("timezone", "spread", "overlap", "paused"),

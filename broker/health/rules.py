@@ -1,7 +1,7 @@
 """Shared types and thresholds for health checks, and the decorator that registers them."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from enum import Enum, auto
+from enum import Enum, StrEnum, auto
 from typing import Final, NamedTuple
 
 import msgspec
@@ -11,7 +11,7 @@ from broker.wire.mutes import MuteTarget
 from broker.wire.status import NodeStatus, SessionStatus, ShardTasks, Signs
 
 
-class Severity(str, Enum):
+class Severity(StrEnum):
     """The severity of a health check result."""
 
     CRITICAL = "critical"  #: something is broken, or data is at risk

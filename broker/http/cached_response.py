@@ -6,9 +6,7 @@ Only one response is computed at a time, and all waiting requests share it.
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from typing import Final, Generic, TypeVar
-
-Seen = TypeVar("Seen")
+from typing import Final
 
 SNAPSHOT_CACHE_THRESHOLD_S: Final = 0.005
 """A cluster status snapshot is cached if it took more than this many CPU seconds to build."""
@@ -32,7 +30,7 @@ PAUSE_FACTOR = 4
 """Pause before a response is computed again, as a multiple of the CPU time it last took."""
 
 
-class CachedResponse(Generic[Seen]):
+class CachedResponse[Seen]:
     """A response body that is recomputed on demand once the cached copy is stale."""
 
     def __init__(self, look: Callable[[], Awaitable[Seen]], make: Callable[[Seen], bytes]) -> None:

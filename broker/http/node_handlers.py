@@ -316,7 +316,7 @@ class NodeHandlers:
         give_up = self._view.backups.ask(int(shard), body.wish, partial(resolve, answered))
         try:
             answer = await asyncio.wait_for(answered, BACKUP_S)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             text = f"the leader of shard {shard} did not respond within {BACKUP_S:g} s: try again"
             return error(503, text)
         finally:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as LateError
 from functools import partial, wraps
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import msgspec
 from aiohttp import web
@@ -43,7 +43,6 @@ QUEUE_COST_S: Final = 20e-6
 OLDEST: Final = 5
 """Number of queues in the overview's oldest-messages list."""
 
-T = TypeVar("T")
 Gather = Callable[[str, Callable[[GatheredStatus], None]], None]
 
 
@@ -143,7 +142,7 @@ class ClusterSnapshot:
         self._parts: dict[object, Any] = {}
         self._making = threading.Lock()
 
-    def derive(self, key: object, make: Callable[[], T]) -> T:
+    def derive[T](self, key: object, make: Callable[[], T]) -> T:
         """Return the derived value for `key`, computing it with `make` on first use."""
         with self._making:
             if key not in self._parts:
@@ -208,7 +207,7 @@ class ClusterHandlers:
         """Return a snapshot of the whole "status", or of the "sessions" without the queues."""
         return self._snapshots[what].get(self._changed)
 
-    def invalidating(self, change: Callable[..., T]) -> Callable[..., T]:
+    def invalidating[T](self, change: Callable[..., T]) -> Callable[..., T]:
         """Wrap a write handler so that it invalidates the cached snapshot."""
 
         @wraps(change)

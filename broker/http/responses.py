@@ -1,6 +1,6 @@
 """Converts return values and exceptions to HTTP responses."""
 
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 from aiohttp import web
@@ -63,10 +63,7 @@ def response(seen: object, status: int = 200) -> web.Response:
     return web.Response(body=body, status=status, content_type="application/json")
 
 
-T = TypeVar("T")
-
-
-def or_not_found(seen: T | None, text: str) -> T:
+def or_not_found[T](seen: T | None, text: str) -> T:
     """Return the value, or raise a not-found error (404) with `text` if it is None."""
     if seen is None:
         raise Refused(text, Code.NOT_FOUND)

@@ -3,7 +3,7 @@
 import secrets
 from base64 import urlsafe_b64encode
 from collections.abc import Iterable
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from typing import Final
 
@@ -42,7 +42,7 @@ def create_ca() -> KeyPair:
     """Return a new CA. Its name is unique, so that two can be trusted during a rotation."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = _name(f"RaftMQ CA {secrets.token_hex(4)}")
-    start = datetime.now(timezone.utc) - CLOCK_SKEW
+    start = datetime.now(UTC) - CLOCK_SKEW
     builder = _builder(name, key, start, start + timedelta(CA_DAYS), is_ca=True)
     return _encode(builder.issuer_name(name).sign(key, hashes.SHA256()), key)
 
@@ -54,7 +54,7 @@ def issue_certificate(ca: KeyPair, names: Iterable[str], days: int | None = None
     valid now.
     """
     issuer, issuer_key = load_pair(ca)
-    now, end = datetime.now(timezone.utc), issuer.not_valid_after_utc
+    now, end = datetime.now(UTC), issuer.not_valid_after_utc
     if not issuer.not_valid_before_utc <= now < end:
         raise ConfigError(
             f"the cluster's CA is valid from {issuer.not_valid_before_utc:%Y-%m-%d} to "
@@ -85,7 +85,7 @@ def certificate_fault(pem: bytes, cas: Iterable[KeyPair], names: Iterable[str]) 
     certificate = x509.load_pem_x509_certificate(pem)
     if all(certificate.issuer != load_certificate(ca).subject for ca in cas):
         return "its CA is no longer in the cluster file"
-    if certificate.not_valid_after_utc < datetime.now(timezone.utc):
+    if certificate.not_valid_after_utc < datetime.now(UTC):
         return "it has expired"
     covered = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return next((f"it is not valid for {name}" for name in names if _host(name) not in covered), "")

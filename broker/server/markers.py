@@ -6,7 +6,7 @@ They are outside the store, so that they work while it is damaged or locked by a
 import logging
 import os
 from contextlib import suppress
-from enum import Enum
+from enum import StrEnum
 from pathlib import Path
 
 from raftlog.store.disk_sync import sync_directory, sync_file
@@ -14,7 +14,7 @@ from raftlog.store.disk_sync import sync_directory, sync_file
 log = logging.getLogger("raftmq.node")
 
 
-class Marker(str, Enum):
+class Marker(StrEnum):
     """The names of the files. A rebuild removes them."""
 
     REQUESTED = "rebuild.requested"  #: an operator has asked for a rebuild

@@ -134,7 +134,7 @@ class SpaceService(Service):
 
     def __init__(self, host: Host) -> None:
         self._cluster = host.cluster
-        self._steps: Generator[int, None, None] | None = None
+        self._steps: Generator[int] | None = None
         self._finished_ms = self._cluster.now_ms
         self._spared_ms = -math.inf  #: when shedding removed tasks was last postponed
         self._free = 0  #: free amount of the scarcest resource when the last estimate started
@@ -201,7 +201,7 @@ class SpaceService(Service):
         has_spares = len(cluster.peers) >= cluster.placement.replication_factor
         return has_spares and any(map(cluster.led_shard, unknown))
 
-    def _estimate(self) -> Generator[int, None, None]:
+    def _estimate(self) -> Generator[int]:
         shards, estimates = self._cluster.shards, self._estimates
         # A sample can miss all large results. Nothing would be evicted, so it would never change.
         self._resamples = self._resamples + 1 if self._cluster.is_disk_critical() else 0

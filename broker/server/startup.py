@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from broker.config import Config, join_address
 from broker.core.cluster.members.data_state import Contents, DataState, DataVerdict, decide
@@ -47,7 +47,6 @@ RESTARTABLE = (StoreCorrupt, StateDiffered, DiskFull)
 """The errors of a data directory that a restart or a rebuild can fix."""
 ServeRecovery = Callable[[Config], Awaitable[None]]
 """`broker.backup.held_node.serve_recovery`, which is in a higher layer."""
-T = TypeVar("T")
 log = logging.getLogger("raftmq.node")
 
 
@@ -149,7 +148,7 @@ async def prepare_start(
         limited = asyncio.wait_for(asking, GRANT_S if verdict.may_resume else None)
         try:
             config, charter = await _watching(limited, lambda: has_changed(path, found))
-        except asyncio.TimeoutError:
+        except TimeoutError:
             # If the grant was only late, the peers report that the directory was replaced.
             log.warning("node %s continues with its data for now", config.node_id)
         else:
@@ -213,7 +212,7 @@ async def _await_callers(config: Config) -> Config:
     return config
 
 
-async def _watching(work: Awaitable[T], is_changed: Callable[[], bool] = bool) -> T:
+async def _watching[T](work: Awaitable[T], is_changed: Callable[[], bool] = bool) -> T:
     """Await `work`, unless a signal raises `Stopped` or `is_changed` raises `DataChanged`."""
     task = asyncio.ensure_future(work)
     with handling(STOP_SIGNALS, lambda: None) as received:

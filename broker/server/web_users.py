@@ -171,7 +171,7 @@ class WebUsers:
         self._wake()
         try:
             refusal = await asyncio.wait_for(told, AUTH_TIMEOUT_S)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             text = (
                 f"authentication timed out: the cluster did not respond within {AUTH_TIMEOUT_S:g} s"
             )

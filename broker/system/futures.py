@@ -3,20 +3,18 @@
 import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from broker.system.background import daemon_thread, report_failure
 
-T = TypeVar("T")
 
-
-def resolve(future: asyncio.Future[T], result: T) -> None:
+def resolve[T](future: asyncio.Future[T], result: T) -> None:
     """Set a future's result, unless it is already done or canceled."""
     if not future.done():
         future.set_result(result)
 
 
-def start_task(
+def start_task[T](
     loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T], name: str
 ) -> asyncio.Task[T]:
     """Start a task whose result is never awaited, and report its error as soon as it fails."""
@@ -30,7 +28,7 @@ def _report_if_failed(task: asyncio.Task[Any]) -> None:
         report_failure(task.get_name(), error)
 
 
-def call_in_thread(call: Callable[[], T], name: str) -> Future[T]:
+def call_in_thread[T](call: Callable[[], T], name: str) -> Future[T]:
     """Start `call` in a daemon thread, which unlike an executor's does not delay the exit."""
     outcome: Future[T] = Future()
     outcome.set_running_or_notify_cancel()  # so that a caller cannot cancel it

@@ -6,7 +6,7 @@ tasks by letting them expire.
 
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from broker.task_model.headers import Headers, has_expired
 from broker.wire.queues import DEATHS, OPERATOR_QUEUES, MessageView
@@ -21,7 +21,7 @@ class QueueUse(NamedTuple):
     forwards_expired: bool = False
 
 
-UseOf: TypeAlias = Callable[[str], QueueUse]
+type UseOf = Callable[[str], QueueUse]
 """Looks up a queue by name. It is called only if the message alone does not decide."""
 
 

@@ -13,7 +13,7 @@ history. Any of them may be missing, or left over from an earlier use of the sam
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
@@ -286,7 +286,7 @@ def result_time_ms(meta: Mapping[str, Any], now_s: float) -> int | None:
             moment = datetime.fromisoformat(moment.replace("Z", "+00:00"))
         if isinstance(moment, datetime):
             # Depending on the backend and database, a naive datetime is local time or UTC.
-            in_utc = moment.replace(tzinfo=moment.tzinfo or timezone.utc)
+            in_utc = moment.replace(tzinfo=moment.tzinfo or UTC)
             earlier, later = sorted((moment.timestamp(), in_utc.timestamp()))
             return int((later if later <= now_s + _CLOCK_SKEW_S else earlier) * 1000)
     return None

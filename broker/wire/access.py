@@ -5,7 +5,7 @@ Users are stored on the metadata shard. Each operation is defined next to its co
 
 from collections.abc import Mapping
 from enum import IntEnum
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
@@ -251,8 +251,8 @@ def describe_locked_out(seen: SecurityView) -> str:
     return " and ".join(parts)
 
 
-AccessOperation: TypeAlias = SetUser | DeleteUser | SetSecurity | EndSession
-AccessCommand: TypeAlias = UserPut | UserDelete | SecuritySet | AccessFound | LoginEnd | SessionEnd
+AccessOperation = SetUser | DeleteUser | SetSecurity | EndSession
+AccessCommand = UserPut | UserDelete | SecuritySet | AccessFound | LoginEnd | SessionEnd
 
 ACCESS_CHANGES: Final[Mapping[type[ClientOperation], type[Command]]] = {
     SetUser: UserPut,

@@ -1,7 +1,7 @@
 """Protocol for recording the outcome of backups. Shard 0 stores the record."""
 
 import re
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -67,8 +67,8 @@ class BackupsUnwatch(ClientCommand, frozen=True, tag=174):
     job: str | None = None
 
 
-BackupOperation: TypeAlias = RecordBackup | UnwatchBackups
-BackupCommand: TypeAlias = BackupFinish | BackupsUnwatch
+BackupOperation = RecordBackup | UnwatchBackups
+BackupCommand = BackupFinish | BackupsUnwatch
 BACKUP_CHANGES: Final[dict[type[ClientOperation], type[ClientCommand]]] = {
     RecordBackup: BackupFinish,
     UnwatchBackups: BackupsUnwatch,

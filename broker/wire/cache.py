@@ -33,7 +33,7 @@ Numeric values and field order are part of the protocol and the storage format.
 
 from collections.abc import Mapping
 from enum import IntEnum
-from typing import ClassVar, Final, NamedTuple, TypeAlias
+from typing import ClassVar, Final, NamedTuple
 
 import msgspec
 
@@ -674,14 +674,14 @@ class DirectoryView(msgspec.Struct, frozen=True, kw_only=True):
     """Counters reported by this node's clients, keyed by the names in `CLIENT_COUNTERS`."""
 
 
-_CopyOperation: TypeAlias = JoinCache | RenewCache | LeaveCache | SeeInvalidated | TellCopies
-_KeyOperation: TypeAlias = PutCached | DeleteCached | AddCached | TouchCached | FlushCache
-_OwnerOperation: TypeAlias = OwnCached | ReturnCached
-_CacheRead: TypeAlias = ReadCache | ShowCached | CountCaches | ListCached
-CacheOperation: TypeAlias = _CopyOperation | _KeyOperation | _OwnerOperation | _CacheRead
-CacheChange: TypeAlias = CachePut | CacheDelete | CacheAdd | CacheTouch
-CacheWrite: TypeAlias = CacheChange | CacheFlush | CacheOwn | CacheReturn
-CacheCommand: TypeAlias = CacheJoin | CacheWrite | CacheExpire | CacheFence
+_CopyOperation = JoinCache | RenewCache | LeaveCache | SeeInvalidated | TellCopies
+_KeyOperation = PutCached | DeleteCached | AddCached | TouchCached | FlushCache
+_OwnerOperation = OwnCached | ReturnCached
+_CacheRead = ReadCache | ShowCached | CountCaches | ListCached
+CacheOperation = _CopyOperation | _KeyOperation | _OwnerOperation | _CacheRead
+CacheChange = CachePut | CacheDelete | CacheAdd | CacheTouch
+CacheWrite = CacheChange | CacheFlush | CacheOwn | CacheReturn
+CacheCommand = CacheJoin | CacheWrite | CacheExpire | CacheFence
 
 CACHE_CHANGES: Final[Mapping[type[ClientOperation], type[CacheWrite]]] = {
     PutCached: CachePut,

@@ -22,7 +22,7 @@ Each service defines its commands in its own module, and this module collects th
 import struct
 from collections.abc import Mapping, Sequence
 from itertools import accumulate, pairwise
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
@@ -44,12 +44,12 @@ from broker.wire.set_aside import TaskPause as TaskPause
 from broker.wire.tasks import *
 from broker.wire.webhooks import WEBHOOK_CHANGES, WebhookCommand
 
-QueueCommand: TypeAlias = MessageCommand | KeyCommand | UpkeepCommand
-_MetadataCommand: TypeAlias = SessionCommand | TopologyCommand | ClusterCommand | AccessCommand
-_ServiceCommand: TypeAlias = QueueCommand | ResultCommand | LockCommand | CacheCommand | TaskCommand
-_HealthCommand: TypeAlias = WebhookCommand | MuteSet | BackupCommand
-_OperatorCommand: TypeAlias = SetAsideCommand | ErasureCommand | _HealthCommand
-AnyCommand: TypeAlias = _ServiceCommand | _MetadataCommand | ResultUpkeep | _OperatorCommand
+QueueCommand = MessageCommand | KeyCommand | UpkeepCommand
+_MetadataCommand = SessionCommand | TopologyCommand | ClusterCommand | AccessCommand
+_ServiceCommand = QueueCommand | ResultCommand | LockCommand | CacheCommand | TaskCommand
+_HealthCommand = WebhookCommand | MuteSet | BackupCommand
+_OperatorCommand = SetAsideCommand | ErasureCommand | _HealthCommand
+AnyCommand = _ServiceCommand | _MetadataCommand | ResultUpkeep | _OperatorCommand
 
 COMMANDS: Final[Mapping[type[ClientOperation], type[Command]]] = {
     **METADATA_CHANGES,
@@ -91,10 +91,10 @@ def encode_arguments(arguments: Arguments) -> bytes:
 # --- Everything that a node can send to a client ----
 
 
-_SessionAnswer: TypeAlias = Welcome | Denied | Resync | Beat
-_OperationAnswer: TypeAlias = Confirmed | Replied | RefusedAnswer | Fetched
-_News: TypeAlias = MessageDelivery | Cancelled | Stored | LockNews | Invalidated | TasksRevoked
-AnyAnswer: TypeAlias = _SessionAnswer | _OperationAnswer | _News
+_SessionAnswer = Welcome | Denied | Resync | Beat
+_OperationAnswer = Confirmed | Replied | RefusedAnswer | Fetched
+_News = MessageDelivery | Cancelled | Stored | LockNews | Invalidated | TasksRevoked
+AnyAnswer = _SessionAnswer | _OperationAnswer | _News
 
 
 # --- Log entry format: a batch of commands with an offset table ---

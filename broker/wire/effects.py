@@ -8,7 +8,7 @@ Effects are structs because nearly every command creates one, and a struct is se
 to create and to read than a named tuple.
 """
 
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -170,10 +170,10 @@ class AccessChanged(_Effect, frozen=True):
     """The users or the authentication requirement changed."""
 
 
-_Answer: TypeAlias = Confirm | Reply | Refuse | Misrouted
-_MessageEffect: TypeAlias = Deliver | MessageFetched | TransferStarted | ConsumerEnded
-_QueueEffect: TypeAlias = QueueUnused | QueueExpired | Retired
-_ServiceEffect: TypeAlias = ValueStored | LockNotification
-_SessionEffect: TypeAlias = SessionMoved | SessionRefused | SessionGone
-_MetadataEffect: TypeAlias = _SessionEffect | QueueGone | TopologyChanged | AccessChanged
-Effect: TypeAlias = _Answer | _MessageEffect | _QueueEffect | _ServiceEffect | _MetadataEffect
+_Answer = Confirm | Reply | Refuse | Misrouted
+_MessageEffect = Deliver | MessageFetched | TransferStarted | ConsumerEnded
+_QueueEffect = QueueUnused | QueueExpired | Retired
+_ServiceEffect = ValueStored | LockNotification
+_SessionEffect = SessionMoved | SessionRefused | SessionGone
+_MetadataEffect = _SessionEffect | QueueGone | TopologyChanged | AccessChanged
+Effect = _Answer | _MessageEffect | _QueueEffect | _ServiceEffect | _MetadataEffect

@@ -7,9 +7,8 @@ import bz2
 import lzma
 import zlib
 from collections.abc import Callable, Mapping
-from typing import Any, Final, NamedTuple
-
 from compression import zstd
+from typing import Any, Final, NamedTuple
 
 DECOMPRESSED_MAX: Final = 4 << 20
 """Size at which decompression stops, because it blocks the node's event loop."""
@@ -63,6 +62,6 @@ def _decompress(body: bytes, method: str) -> Searchable:
     decompressor = DECOMPRESSORS[method]()
     try:
         data = decompressor.decompress(body, DECOMPRESSED_MAX + 1)
-    except (zlib.error, OSError, lzma.LZMAError, zstd.ZstdError):
+    except zlib.error, OSError, lzma.LZMAError, zstd.ZstdError:
         return Searchable(b"", False)
     return Searchable(data, decompressor.eof and len(data) <= DECOMPRESSED_MAX)

@@ -10,7 +10,7 @@
 
 from collections import Counter
 from enum import IntEnum
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -147,8 +147,8 @@ class ErasureFinish(Command, frozen=True, tag=137):
     id: int  #: command id of the `RunsErase`
 
 
-ErasureOperation: TypeAlias = FindErasable | EraseRuns
-ErasureCommand: TypeAlias = RunsErase | ErasureFinish
+ErasureOperation = FindErasable | EraseRuns
+ErasureCommand = RunsErase | ErasureFinish
 
 
 class Remaining(msgspec.Struct, kw_only=True):

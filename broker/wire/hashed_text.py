@@ -78,7 +78,7 @@ def validated_hashed_text(data: bytes) -> HashedText | None:
     """Decode a client's `HashedText`. Return None if a search could not read it."""
     try:
         text = decode_hashed_text(data)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None
     tokens = sum(map(text.skeleton.count, _UNKNOWN))
     is_valid = len(text.salt) == SALT_BYTES and len(text.hashes) == tokens * HASH_BYTES

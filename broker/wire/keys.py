@@ -7,7 +7,7 @@ which the queue's `FairScheduler` gets it. Messages without a key share the key 
 The limits are defined in `key_limits.py`. The message option `key` is unrelated; see `task_key`.
 """
 
-from typing import Annotated, Final, NamedTuple, TypeAlias
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
@@ -147,7 +147,7 @@ class KeyChange(ClientCommand, frozen=True, tag=26):
 
 
 _MessageId = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
-PurgeCursor: TypeAlias = tuple[_MessageId, _MessageId]
+PurgeCursor = tuple[_MessageId, _MessageId]
 """The position of a purge: (id of the last message examined, id of the last one to examine)."""
 
 
@@ -240,5 +240,5 @@ class KeysView(msgspec.Struct, frozen=True, kw_only=True):
     limits: dict[str, int | str] = {}  #: the queue's limits, in the format of policy settings
 
 
-KeyOperation: TypeAlias = StartMessage | HoldMessage | SetKey | HoldKey | ListKeys | PurgeKey
-KeyCommand: TypeAlias = Start | Hold | KeyChange | KeyPurge
+KeyOperation = StartMessage | HoldMessage | SetKey | HoldKey | ListKeys | PurgeKey
+KeyCommand = Start | Hold | KeyChange | KeyPurge

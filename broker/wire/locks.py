@@ -11,7 +11,7 @@ Numeric values are part of the protocol and the storage format.
 
 from collections.abc import Mapping
 from enum import IntEnum
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -60,7 +60,7 @@ class CycleMember(NamedTuple):
     token: int
 
 
-Cycle: TypeAlias = tuple[CycleMember, ...]
+Cycle = tuple[CycleMember, ...]
 """The participants in a deadlock.
 
 A very long cycle is truncated to its first members and its last member; see
@@ -476,16 +476,14 @@ class WaitsQuestion(msgspec.Struct, frozen=True, array_like=True):
     limit: int  #: maximum number of edges
 
 
-_LeaseOperation: TypeAlias = OpenLease | CloseLease | RenewLeases
-_RequestOperation: TypeAlias = (
-    AcquireLock | ConvertLock | ReleaseLock | CancelLock | AskLocks | VerifyLock
-)
-_AdminOperation: TypeAlias = BreakLock | ListLocks | ShowLock | ListWaits
-LocksOperation: TypeAlias = _LeaseOperation | _RequestOperation | _AdminOperation
-LockOperation: TypeAlias = (
+_LeaseOperation = OpenLease | CloseLease | RenewLeases
+_RequestOperation = AcquireLock | ConvertLock | ReleaseLock | CancelLock | AskLocks | VerifyLock
+_AdminOperation = BreakLock | ListLocks | ShowLock | ListWaits
+LocksOperation = _LeaseOperation | _RequestOperation | _AdminOperation
+LockOperation = (
     LeaseOpen | LeaseClose | LockAcquire | LockConvert | LockRelease | LockCancel | LockBreak
 )
-LockCommand: TypeAlias = LockOperation | LeaseExpire
+LockCommand = LockOperation | LeaseExpire
 
 LOCK_CHANGES: Final[Mapping[type[ClientOperation], type[LockOperation]]] = {
     OpenLease: LeaseOpen,

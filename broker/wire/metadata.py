@@ -5,7 +5,7 @@ Each operation is defined next to its command.
 
 from collections.abc import Mapping
 from enum import IntFlag
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from broker.wire.base import Answer, Arguments, ClientCommand, ClientOperation, Command, Operation
 
@@ -533,24 +533,20 @@ class StandInsSet(Command, frozen=True, tag=155):
     stand_ins: tuple[tuple[int, str, str], ...]  #: (shard, absent node, spare node)
 
 
-_SessionOperation: TypeAlias = Hello | Goodbye | Describe | Inspect
-_ExchangeOperation: TypeAlias = DeclareExchange | DeleteExchange | BindExchange | UnbindExchange
-_QueueOperation: TypeAlias = DeclareQueue | DeleteQueue | BindQueue | UnbindQueue | PauseQueue
-_DeclareOperation: TypeAlias = _ExchangeOperation | _QueueOperation
-_SettingsOperation: TypeAlias = SetPolicy | DeletePolicy | ResumeDelivery
-MetadataOperation: TypeAlias = _SessionOperation | _DeclareOperation | _SettingsOperation
+_SessionOperation = Hello | Goodbye | Describe | Inspect
+_ExchangeOperation = DeclareExchange | DeleteExchange | BindExchange | UnbindExchange
+_QueueOperation = DeclareQueue | DeleteQueue | BindQueue | UnbindQueue | PauseQueue
+_DeclareOperation = _ExchangeOperation | _QueueOperation
+_SettingsOperation = SetPolicy | DeletePolicy | ResumeDelivery
+MetadataOperation = _SessionOperation | _DeclareOperation | _SettingsOperation
 
-SessionCommand: TypeAlias = SessionOpen | SessionResume | SessionDisconnect | SessionClose
-_ExchangeCommand: TypeAlias = ExchangeDeclare | ExchangeDelete | ExchangeBind | ExchangeUnbind
-_QueueCommand: TypeAlias = QueueDeclare | QueueRemove | QueuePause | Bind | Unbind
-TopologyCommand: TypeAlias = _ExchangeCommand | _QueueCommand | PolicySet | PolicyDelete
-_ListCommand: TypeAlias = (
-    ClusterFound | NodeAdd | NodePromote | NodeRemove | NodeSeen | ClusterSettle
-)
-_RepairCommand: TypeAlias = NodeReplace | NodeReturn | ReplicasSet | StandInsSet
-ClusterCommand: TypeAlias = (
-    _ListCommand | _RepairCommand | NodeDrain | LeadersChoose | ZonesSet | CopiesSpread
-)
+SessionCommand = SessionOpen | SessionResume | SessionDisconnect | SessionClose
+_ExchangeCommand = ExchangeDeclare | ExchangeDelete | ExchangeBind | ExchangeUnbind
+_QueueCommand = QueueDeclare | QueueRemove | QueuePause | Bind | Unbind
+TopologyCommand = _ExchangeCommand | _QueueCommand | PolicySet | PolicyDelete
+_ListCommand = ClusterFound | NodeAdd | NodePromote | NodeRemove | NodeSeen | ClusterSettle
+_RepairCommand = NodeReplace | NodeReturn | ReplicasSet | StandInsSet
+ClusterCommand = _ListCommand | _RepairCommand | NodeDrain | LeadersChoose | ZonesSet | CopiesSpread
 
 METADATA_CHANGES: Final[Mapping[type[ClientOperation], type[TopologyCommand]]] = {
     DeclareExchange: ExchangeDeclare,

@@ -13,8 +13,8 @@ Snapshot chunks (`Bodies`, `State`) are sent in separate frames with number 0, o
 connections, so that they do not delay other traffic. A lost chunk is requested again.
 """
 
-from enum import Enum
-from typing import Any, TypeAlias, cast
+from enum import StrEnum
+from typing import Any, cast
 
 import msgspec
 
@@ -253,7 +253,7 @@ class Groups(Record, frozen=True, tag=16):
     terms: dict[int, tuple[TermStart, ...]] = {}  #: by shard; only sent to a node that stands aside
 
 
-class Cause(str, Enum):
+class Cause(StrEnum):
     """Why a node needs a new data directory."""
 
     EMPTY = "empty"
@@ -327,7 +327,7 @@ class Detour(Record, frozen=True, tag=26):
     frame: bytes
 
 
-_ClientRecord: TypeAlias = (
+_ClientRecord = (
     ConfirmRecord
     | ReplyRecord
     | RefuseRecord
@@ -337,11 +337,11 @@ _ClientRecord: TypeAlias = (
     | Answered
     | TransferAnswers
 )
-_NodeRecord: TypeAlias = (
+_NodeRecord = (
     Leads | Lost | PeerRequest | PeerResponse | Groups | Change | Changed | Dismissed | Detour
 )
-_CopyRecord: TypeAlias = PullBodies | Bodies | PullState | State | StateHash | EntryPull | EntryPart
-AnyRecord: TypeAlias = RaftRecord | Forward | _ClientRecord | _NodeRecord | _CopyRecord
+_CopyRecord = PullBodies | Bodies | PullState | State | StateHash | EntryPull | EntryPart
+AnyRecord = RaftRecord | Forward | _ClientRecord | _NodeRecord | _CopyRecord
 
 
 class PeerFrame(msgspec.Struct, frozen=True, array_like=True):

@@ -15,9 +15,8 @@ separate algorithm below.
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
-from typing import TypeAlias
 
-StandInRow: TypeAlias = tuple[int, str, str]
+StandInRow = tuple[int, str, str]
 """A shard, an absent node, and the spare node that votes in its place."""
 
 

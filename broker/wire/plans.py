@@ -6,7 +6,7 @@ hosts a memory queue.
 """
 
 from collections.abc import Callable, Generator, Iterable
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -15,7 +15,7 @@ from broker.wire.base import MEMORY_SHARD, Operation, RefusedAnswer
 from broker.wire.commands import AnyAnswer
 from broker.wire.peers import ConfirmRecord, RefuseRecord, ReplyRecord
 
-Place: TypeAlias = int | str
+Place = int | str
 TOPOLOGY: Final = 0
 """Number of the metadata shard, which stores the topology and the sessions."""
 
@@ -78,7 +78,7 @@ def group_keys_by_shard(shards: Iterable[int]) -> list[tuple[int, list[int]]]:
     ]
 
 
-Bounds: TypeAlias = tuple[tuple[str, int, int], ...]
+type Bounds = tuple[tuple[str, int, int], ...]
 """(field, minimum, maximum) for each numeric field."""
 
 
@@ -151,8 +151,8 @@ class Missing(NamedTuple):
 MISSING: Final = Missing()
 
 
-Result: TypeAlias = ConfirmRecord | ReplyRecord | RefuseRecord
-Saga: TypeAlias = Generator[Send, ConfirmRecord | ReplyRecord | Missing, AnyAnswer]
+type Result = ConfirmRecord | ReplyRecord | RefuseRecord
+Saga = Generator[Send, ConfirmRecord | ReplyRecord | Missing, AnyAnswer]
 """The steps of a multi-step operation. A rejected step ends the saga and is reported to the
 client.
 """
@@ -163,7 +163,7 @@ def reused_seq_error(seq: int) -> OperationRefused:
     return OperationRefused(Code.NOT_ALLOWED, f"seq {seq} was used for another operation")
 
 
-Plan: TypeAlias = list[Send] | Saga | Query | Attempt | Gather | AnyAnswer | Stale | SkippableSend
+Plan = list[Send] | Saga | Query | Attempt | Gather | AnyAnswer | Stale | SkippableSend
 
 
 class Caller(msgspec.Struct, frozen=True, gc=False):

@@ -14,9 +14,9 @@ Each operation is defined next to its command. Declaring and deleting queues is 
 """
 
 from collections.abc import Mapping
-from enum import Enum, IntEnum
+from enum import IntEnum, StrEnum
 from hashlib import blake2b
-from typing import Any, ClassVar, Final, TypeAlias
+from typing import Any, ClassVar, Final
 
 import msgspec
 
@@ -622,7 +622,7 @@ OPERATOR_QUEUES: Final = frozenset({*KEPT_QUEUES, UNROUTABLE_TASKS})
 """The queues whose tasks run only if an operator redrives them."""
 
 
-class Reason(str, Enum):
+class Reason(StrEnum):
     """Why a message leaves its queue."""
 
     EXPIRED = "expired"  #: its time to live elapsed
@@ -659,7 +659,7 @@ class Transfer(msgspec.Struct, frozen=True, array_like=True, gc=False):
 # --- message states reported by the state machine -----------------------------------------
 
 
-class MessageState(str, Enum):
+class MessageState(StrEnum):
     """The state of a message in a queue. A message in several queues has a state in each."""
 
     READY = "ready"  #: waiting for a consumer
@@ -880,16 +880,16 @@ class FindQuestion(msgspec.Struct, frozen=True, array_like=True):
     removed_in: str | None = None  #: virtual host whose removed tasks to include; see `FindTasks`
 
 
-_ConsumerOperation: TypeAlias = Consume | CreditConsumer | Cancel | SettleMessages | AttachSession
-_SelectionOperation: TypeAlias = PurgeQueue | RemoveMessages | WakeMessages | MoveMessages | Browse
-_TaskOperation: TypeAlias = RevokeTasks | DismissTasks | FindTasks
-_MessageOperation: TypeAlias = Publish | FetchMessage | _SelectionOperation | _TaskOperation
-QueueOperation: TypeAlias = _ConsumerOperation | _MessageOperation
-_ConsumerCommand: TypeAlias = Subscribe | Credit | Unsubscribe | Fetch | Settle | Attach
-_SelectionCommand: TypeAlias = Purge | Remove | Wake | Move | Revoke | Dismiss
-_QueueCommand: TypeAlias = QueueCreate | Configure | Count | Retire | QueueDrop | Transferred
-_EndsCommand: TypeAlias = EndsBegin | EndsSort | EndsWake | EndsForget
-MessageCommand: TypeAlias = (
+_ConsumerOperation = Consume | CreditConsumer | Cancel | SettleMessages | AttachSession
+_SelectionOperation = PurgeQueue | RemoveMessages | WakeMessages | MoveMessages | Browse
+_TaskOperation = RevokeTasks | DismissTasks | FindTasks
+_MessageOperation = Publish | FetchMessage | _SelectionOperation | _TaskOperation
+QueueOperation = _ConsumerOperation | _MessageOperation
+_ConsumerCommand = Subscribe | Credit | Unsubscribe | Fetch | Settle | Attach
+_SelectionCommand = Purge | Remove | Wake | Move | Revoke | Dismiss
+_QueueCommand = QueueCreate | Configure | Count | Retire | QueueDrop | Transferred
+_EndsCommand = EndsBegin | EndsSort | EndsWake | EndsForget
+MessageCommand = (
     Enqueue | _ConsumerCommand | _SelectionCommand | _QueueCommand | _EndsCommand | ConsumersSuspend
 )
 

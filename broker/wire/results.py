@@ -7,7 +7,7 @@ measured in log time, where 0 means no expiry.
 """
 
 from collections.abc import Mapping
-from typing import ClassVar, Final, TypeAlias
+from typing import ClassVar, Final
 
 import msgspec
 
@@ -311,16 +311,16 @@ class ResultRecall(ToResults, frozen=True, tag=142):
     value: bytes
 
 
-ResultUpkeep: TypeAlias = ResultsEvict | ResultsPurge | ResultsSeal | ResultRecall
-_ShardOperation: TypeAlias = ListChords | CountOldResults | PurgeResults
-_ValueOperation: TypeAlias = PutResult | DeleteResult | IncrementResult | ExpireResult | GetResults
-_ChordOperation: TypeAlias = StartChord | AddChordPart | GrowChord | GetChordValues | EndChord
-ResultOperation: TypeAlias = (
+ResultUpkeep = ResultsEvict | ResultsPurge | ResultsSeal | ResultRecall
+_ShardOperation = ListChords | CountOldResults | PurgeResults
+_ValueOperation = PutResult | DeleteResult | IncrementResult | ExpireResult | GetResults
+_ChordOperation = StartChord | AddChordPart | GrowChord | GetChordValues | EndChord
+ResultOperation = (
     _ValueOperation | WatchResults | UnwatchResults | _ChordOperation | _ShardOperation
 )
-_ValueCommand: TypeAlias = ResultPut | ResultDelete | ResultIncrement | ResultExpire
-_ChordCommand: TypeAlias = ChordStart | ChordPart | ChordEnd | ChordGrow
-ResultCommand: TypeAlias = _ValueCommand | _ChordCommand
+_ValueCommand = ResultPut | ResultDelete | ResultIncrement | ResultExpire
+_ChordCommand = ChordStart | ChordPart | ChordEnd | ChordGrow
+ResultCommand = _ValueCommand | _ChordCommand
 
 RESULT_CHANGES: Final[Mapping[type[ClientOperation], type[ResultCommand]]] = {
     PutResult: ResultPut,

@@ -6,7 +6,7 @@ offers it to workers with other code. An operator *pauses* a task name in a whol
 """
 
 from enum import IntEnum
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -141,5 +141,5 @@ class SetAsideCount(msgspec.Struct, frozen=True):
     fails_ms: int | None = None  #: for the last two states: when the first of the calls fails
 
 
-SetAsideOperation: TypeAlias = DeclineMessage | PauseTask
-SetAsideCommand: TypeAlias = Decline | SetAside | TaskPause
+SetAsideOperation = DeclineMessage | PauseTask
+SetAsideCommand = Decline | SetAside | TaskPause

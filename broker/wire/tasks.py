@@ -11,7 +11,7 @@ the position at which to continue, or 0 if the shard has no more results.
 
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -424,11 +424,9 @@ class ListDeploys(ClientOperation, frozen=True, tag=107):
     """List the virtual host's deploy markers, newest first. Reply: a list of `Deploy`."""
 
 
-_HistoryOperation: TypeAlias = (
+_HistoryOperation = (
     SearchHistory | ListFailures | KeepHistory | ShowHistory | AnnounceAgain | RecordRun
 )
-TaskOperation: TypeAlias = (
-    _HistoryOperation | CountTasks | ListGoneWorkers | MarkDeploy | ListDeploys
-)
-_HistoryCommand: TypeAlias = HistorySeal | HistoryCheck | HistoryThin | HistoryTrim | HistoryKeep
-TaskCommand: TypeAlias = _HistoryCommand | NumbersSeal | DeployMark | RunRecord
+TaskOperation = _HistoryOperation | CountTasks | ListGoneWorkers | MarkDeploy | ListDeploys
+_HistoryCommand = HistorySeal | HistoryCheck | HistoryThin | HistoryTrim | HistoryKeep
+TaskCommand = _HistoryCommand | NumbersSeal | DeployMark | RunRecord

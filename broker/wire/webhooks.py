@@ -4,7 +4,7 @@ Shard 0 stores both URLs. They are secrets, so no response contains them.
 """
 
 import re
-from typing import Final, TypeAlias
+from typing import Final
 from urllib.parse import urlsplit
 
 import msgspec
@@ -104,10 +104,8 @@ class WebhookView(msgspec.Struct, frozen=True, kw_only=True):
     test_response: str  #: the receiver's response to the last test
 
 
-WebhookOperation: TypeAlias = SetWebhook | RemoveWebhook | ProbeWebhook
-WebhookCommand: TypeAlias = (
-    WebhookSet | WebhookRemove | WebhookProbe | WebhookAnnounce | WebhookOutcome
-)
+WebhookOperation = SetWebhook | RemoveWebhook | ProbeWebhook
+WebhookCommand = WebhookSet | WebhookRemove | WebhookProbe | WebhookAnnounce | WebhookOutcome
 WEBHOOK_CHANGES: Final[dict[type[ClientOperation], type[Command]]] = {
     SetWebhook: WebhookSet,
     RemoveWebhook: WebhookRemove,

@@ -53,7 +53,7 @@ def application(environ: dict[str, Any], start_response: Start) -> Iterable[byte
     size = min(int(environ.get("CONTENT_LENGTH") or 0), BODY_BYTES_MAX)
     try:
         orders = [int(each) for each in json.loads(environ["wsgi.input"].read(size))]
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return _answer(start_response, "400 Bad Request", "send a JSON array of numbers")
     try:
         enqueue(orders)

@@ -8,7 +8,7 @@ import inspect
 from collections.abc import Callable, Coroutine
 from contextlib import nullcontext
 from functools import partial, wraps
-from typing import Any, Final, ParamSpec, TypeVar, cast
+from typing import Any, Final, cast
 
 from celery import Task, signals
 from celery._state import get_current_task
@@ -24,14 +24,11 @@ from kombu_transport.runtime.async_runs import ASYNC_MARK, AsyncRun, Process, is
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.worker.failures.dead_letters import requeues_on_timeout
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
-
 _WORKER_LIMITS: Final = "_raftmq_worker_limits"  #: an application's attribute
 _OTHER_POOL: Final = "Run async tasks in a worker with `--pool threads` or `--pool prefork`"
 
 
-def async_task(function: Callable[_P, Coroutine[Any, Any, _T]]) -> Callable[_P, _T]:
+def async_task[**P, T](function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
     """Let Celery run an `async def` function. Put it below `@app.task` or `@shared_task`.
 
     All async tasks of a process share one event loop, and so can share connection pools. A worker
@@ -49,7 +46,7 @@ def async_task(function: Callable[_P, Coroutine[Any, Any, _T]]) -> Callable[_P, 
         raise ConfigError(f"@async_task cannot run {name}: it needs `async def`, without `yield`")
 
     @wraps(function)
-    def run(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def run(*args: P.args, **kwargs: P.kwargs) -> T:
         if library := green_library():
             raise ConfigError(f"async task {name} cannot run under {library}. {_OTHER_POOL}")
         if Process.thread == thread_ids()[0]:
@@ -61,7 +58,7 @@ def async_task(function: Callable[_P, Coroutine[Any, Any, _T]]) -> Callable[_P, 
         task = get_current_task()
         is_bound = task is None and args and isinstance(args[0], Task)  # a test has called `run`
         with as_current_task(args[0], cast(Any, args[0]).request) if is_bound else nullcontext():
-            return cast(_T, AsyncRun(function(*args, **kwargs)).wait(_time_limits(task)))
+            return cast(T, AsyncRun(function(*args, **kwargs)).wait(_time_limits(task)))
 
     # Celery checks a call's arguments against this. Other decorators may add arguments.
     if not hasattr(function, "__wrapped__"):

@@ -81,7 +81,7 @@ def acquire_in_slot(task: Any, lock: Lock, began: float) -> bool:
         if not _pause_in_outage(began):
             raise
         return False
-    except (PreconditionFailed, ResourceExhausted):  # holders with another limit, or too many locks
+    except PreconditionFailed, ResourceExhausted:  # holders with another limit, or too many locks
         time.sleep(task.singleton_countdown)
         return False
     return True

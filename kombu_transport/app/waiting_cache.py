@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from broker.client import Cache
 from broker.client.aio import ASYNC_WAITS
@@ -20,8 +20,6 @@ from kombu_transport.runtime.task_threads import acts_for_task
 STOPPING_S: Final = SILENCE_GRACE_S
 """Time after which a call gives up if the worker is shutting down."""
 
-T = TypeVar("T")
-
 
 class WaitingCache(Cache):
     """Only a call that a task makes without a `timeout` waits longer than in any other cache."""
@@ -35,7 +33,7 @@ class WaitingCache(Cache):
         read = super().read_entries
         return _repeat(lambda: run(read(names, None)), lambda: True)
 
-    def run(self, plan: Plan[T], timeout: float | None) -> T:
+    def run[T](self, plan: Plan[T], timeout: float | None) -> T:
         if (edited := self.try_local_edit(plan)) is not None:
             return plan.answer((edited.answer,))
         if not self._outlasts_outages(timeout):
@@ -109,7 +107,7 @@ def _is_unconditional(operation: object) -> bool:
     return isinstance(operation, DeleteCached | TouchCached)
 
 
-def _repeat(attempt: Callable[[], T], is_safe: Callable[[], bool]) -> T:
+def _repeat[T](attempt: Callable[[], T], is_safe: Callable[[], bool]) -> T:
     """Repeat an attempt that finds the cluster unavailable, for as long as that `is_safe`."""
     began = time.monotonic()
     while True:

@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
-from typing import Final, TypeVar
+from typing import Final
 
 from celery.utils.log import get_logger
 
@@ -18,8 +18,6 @@ logger = get_logger(__name__)
 
 SUMMARY_STEP_US: Final = 10_000_000
 """The summary's due time is rounded up to a multiple of this, so that it is rarely rewritten."""
-
-_T = TypeVar("_T")
 
 
 @dataclass(slots=True, eq=False)
@@ -38,7 +36,7 @@ class Slot:
         return next((each for each in self.entry.runs if each > self.record.requested_us), 0)
 
 
-def _cooperatively(buckets: Mapping[int, _T]) -> Iterator[tuple[int, _T]]:
+def _cooperatively[T](buckets: Mapping[int, T]) -> Iterator[tuple[int, T]]:
     """Iterate over buckets, letting the greenlets of a gevent or eventlet worker run in between."""
     for number, item in enumerate(buckets.items()):
         if number:

@@ -2,9 +2,8 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import datetime, timedelta, tzinfo
-from datetime import timezone as fixed_zone
-from typing import Any, TypeAlias
+from datetime import UTC, datetime, timedelta, tzinfo
+from typing import Any
 
 from celery import signature
 
@@ -21,7 +20,7 @@ from kombu_transport.beat.validation import build_entry, check_entry_name, from_
 from kombu_transport.runtime.locks import get_app_link
 from kombu_transport.runtime.tenants import schema_headers, scope_function, scope_of_call
 
-Arguments: TypeAlias = list[Any]
+Arguments = list[Any]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,7 +45,7 @@ class ScheduledTask:
     error: str  #: why the entry cannot be read, or why its last run was not sent
 
 
-ScheduledTasks: TypeAlias = list[ScheduledTask]
+type ScheduledTasks = list[ScheduledTask]
 
 
 def schedules(app: Any) -> Schedules:
@@ -239,4 +238,4 @@ def scheduled_task(name: str, stored: Stored, record: EntryRecord) -> ScheduledT
 
 
 def _time(us: int) -> datetime | None:
-    return from_us(us, fixed_zone.utc) if us else None
+    return from_us(us, UTC) if us else None

@@ -6,7 +6,7 @@ transition days, and all schedulers must compute the same due times.
 """
 
 from collections.abc import Iterator
-from datetime import datetime, time, timedelta, timezone, tzinfo
+from datetime import UTC, datetime, time, timedelta, tzinfo
 from typing import Any, Final
 
 DAY: Final = timedelta(days=1)
@@ -71,7 +71,7 @@ def _matching_times(crontab: Any, start: datetime) -> Iterator[datetime]:
 def _instants(wall: datetime, zone: tzinfo) -> list[datetime]:
     """Return the one or two UTC instants for a naive local time, in ascending order."""
     # `replace(tzinfo=zone)` would be simpler, but gives wrong results for pytz time zones.
-    as_utc = wall.replace(tzinfo=timezone.utc)
+    as_utc = wall.replace(tzinfo=UTC)
     before, after = (as_utc - offset for offset in _offsets_around(as_utc, zone))
     return sorted(each for each in {before, after} if _wall_time(each, zone) == wall) or [before]
 

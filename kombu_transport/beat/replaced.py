@@ -72,7 +72,7 @@ def require_imported_rows(scheduler: Any) -> None:
         if not (active := set(names.filter(enabled=True).exclude(finished)) - in_code):
             return
         importable = set(names) - in_code
-    except (LookupError, Error):  # an unused or unavailable database must not stop the schedule
+    except LookupError, Error:  # an unused or unavailable database must not stop the schedule
         return
     client = get_app_link(scheduler.app, "schedules").client()
     store = ScheduleStore(client, scheduler.options.name)

@@ -14,7 +14,7 @@ The active scheduler also stores a description of its entries for `raftmq schedu
 """
 
 from contextlib import suppress
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from celery.beat import Scheduler, SchedulingError
@@ -197,7 +197,7 @@ class RaftMQScheduler(Scheduler):
             if record is None:
                 self._advance(entry, self._now(), 0)
             else:
-                self._advance(entry, from_us(record.due_us, timezone.utc), record.count)
+                self._advance(entry, from_us(record.due_us, UTC), record.count)
         self._save_all_records()
         self._agenda = Agenda(ScheduleStore(self.duties.client, self.options.name, watches=True))
         return self._agenda

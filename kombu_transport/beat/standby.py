@@ -59,7 +59,7 @@ def call_hash(entry: Any) -> int:
     try:
         call = [entry.args or (), entry.kwargs, entry.options]
         return crc32(json.dumps(call, sort_keys=True, default=lambda _: None).encode())
-    except (TypeError, ValueError, RecursionError):  # such as keys of different types
+    except TypeError, ValueError, RecursionError:  # such as keys of different types
         return 0
 
 

@@ -1,6 +1,6 @@
 """Sends the due runs of stored entries, and the manual runs of all entries, in batches."""
 
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple
 
 from celery.utils.log import get_logger
@@ -97,7 +97,7 @@ class StoredRuns:
                 run = Run(entry, now, f"{REQUESTED}{requested_us}", now + SINGLE_WINDOW)
                 return _Planned(slot, run, requested_us)
             catch_up = self._scheduler.options.catch_up
-            first = from_us(slot.next_us, timezone.utc)
+            first = from_us(slot.next_us, UTC)
             due = due_to_send(slot.name, slot.entry, first, now, catch_up)
             app = self._scheduler.app
             if slot.entry.cron and (missed := missed_deadline(app, slot.name, due, now)):

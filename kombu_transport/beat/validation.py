@@ -2,8 +2,7 @@
 
 import json
 from collections.abc import Mapping
-from datetime import datetime, timedelta
-from datetime import timezone as fixed_zone
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from celery.schedules import crontab
@@ -92,7 +91,7 @@ def build_entry(
         overlap=overlap,
         **_timing(schedule, zone),
     )
-    next_time("", entry, datetime.now(fixed_zone.utc))  # raises if the cron expression is invalid
+    next_time("", entry, datetime.now(UTC))  # raises if the cron expression is invalid
     if (size := len(encode_entry(entry))) > ENTRY_BYTES_MAX:
         raise ConfigError(
             f"the entry has {size:,} bytes, and the limit is {ENTRY_BYTES_MAX:,}: pass the task an "

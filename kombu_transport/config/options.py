@@ -6,7 +6,7 @@ Parsing skips unknown options, because Kombu also stores retry policy arguments 
 
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -120,8 +120,6 @@ _MAY_BE_ZERO = frozenset(
 )
 """Options that accept 0, in addition to those that default to 0."""
 
-T = TypeVar("T", bound=msgspec.Struct)
-
 
 def parse(options: Mapping[str, Any] | None) -> Options:
     """Parse transport options. See `parse_struct` for errors."""
@@ -208,7 +206,7 @@ def _is_off(value: object) -> bool:
     return value is not None and not value
 
 
-def parse_struct(options: Mapping[str, Any] | None, kind: type[T]) -> T:
+def parse_struct[T: msgspec.Struct](options: Mapping[str, Any] | None, kind: type[T]) -> T:
     """Validate options and return them as a `kind` struct, ignoring names that it doesn't define.
 
     Raises `ConfigError` for an invalid value.

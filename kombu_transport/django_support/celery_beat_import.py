@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from datetime import datetime, timedelta
-from enum import Enum
+from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from celery.utils.time import maybe_make_aware
@@ -29,7 +29,7 @@ _NAME_HEADER: Final = "periodic_task_name"
 """The header from which django-celery-results records the entry that sent a task."""
 
 
-class Action(str, Enum):
+class Action(StrEnum):
     """The effect of an import on one row."""
 
     CREATED = "created"

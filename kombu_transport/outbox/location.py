@@ -6,13 +6,13 @@ schema instead would send the rows of another installation that shares the datab
 
 from collections.abc import Callable, Sequence
 from contextvars import Context
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from broker.errors import ConfigError
 from broker.system.futures import call_in_thread
 from kombu_transport.outbox.rows import TABLE_NAME
 
-Query: TypeAlias = Callable[[str], Sequence[Any]]
+Query = Callable[[str], Sequence[Any]]
 """Runs an SQL statement without parameters, and returns its rows."""
 
 PROBE_TIMEOUT_S: Final = 10.0

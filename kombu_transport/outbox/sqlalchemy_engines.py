@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import sqlalchemy as sql
@@ -12,7 +12,7 @@ from kombu_transport.outbox import location
 from kombu_transport.outbox.options import SETTING, is_django_alias
 from kombu_transport.outbox.rows import TABLE_NAME
 
-Database: TypeAlias = sql.Engine | sql.URL | str
+Database = sql.Engine | sql.URL | str
 
 _schemas: WeakKeyDictionary[sql.Dialect, dict[tuple[Database, ...], str]] = WeakKeyDictionary()
 """The results of `swept_schema`. An engine shares its dialect only with those derived from it."""

@@ -118,7 +118,7 @@ class _Pickler(pickle.Pickler):
 def _hash_pickle(value: object) -> str:
     try:  # without the memo, which tells an object that occurs twice from two equal ones
         return _hash(_pickle(value, has_memo=False))
-    except (ValueError, RecursionError):  # it refers to itself
+    except ValueError, RecursionError:  # it refers to itself
         return _hash(_pickle(value, has_memo=True))
 
 

@@ -14,9 +14,9 @@ deleting a header is enough.
 
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from uuid import UUID
 
 from kombu.utils.json import JSONEncoder, object_hook
@@ -46,9 +46,7 @@ _PARSERS: Final[dict[str, Callable[[str], object]]] = {
 }
 _to_json: Final = JSONEncoder().default
 
-_Description: TypeAlias = (
-    "str | float | list[tuple[int, _Description]] | dict[str, _Description] | None"
-)
+type _Description = str | float | list[tuple[int, _Description]] | dict[str, _Description] | None
 
 
 def describe_header_types(
@@ -62,7 +60,7 @@ def describe_header_types(
             continue
         try:
             value, description = _convert(given)
-        except (RecursionError, ValueError):  # too deep or too many digits: the encoder reports it
+        except RecursionError, ValueError:  # too deep or too many digits: the encoder reports it
             continue
         if description is not None:
             if name in _IDENTIFIERS:
@@ -121,7 +119,7 @@ def _convert_datetime(value: datetime) -> tuple[Any, _Description]:
     if (offset := value.utcoffset()) is not None:
         with suppress(OverflowError):  # in UTC, it is before the year 1 or after 9999
             base = datetime.combine(value.date(), value.time(), timezone(offset))
-            return base.astimezone(timezone.utc), offset.total_seconds()
+            return base.astimezone(UTC), offset.total_seconds()
     return value.isoformat(), "datetime"
 
 

@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from functools import cached_property
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from broker.client import Client, Pending
 from broker.client.session.waiting import TIME_LEFT
@@ -29,8 +29,6 @@ from kombu_transport.runtime.task_threads import acts_for_task
 
 FIRST_WAIT_S: Final = 0.05
 """Time for which a call waits before it works out its deadline, which most calls never need."""
-
-T = TypeVar("T")
 
 
 class SentMessage(NamedTuple):
@@ -112,7 +110,7 @@ class TaskCall:
                 failure = failure or error  # the last attempt is too short to show the cause
         raise self._give_up(failure)
 
-    def run(self, request: Callable[..., T], /, *args: Any, **options: Any) -> T:
+    def run[T](self, request: Callable[..., T], /, *args: Any, **options: Any) -> T:
         """Make a request of the selected client, with the call's deadline as its timeout."""
         token = TIME_LEFT.set(self._next_wait_s)
         try:

@@ -203,7 +203,7 @@ class ChordSweep:
         assert notes.body is not None
         try:
             tasks = own_tasks(watch.body(*notes.body))
-        except (ContentDisallowed, DecodeError):
+        except ContentDisallowed, DecodeError:
             return False
         states_now = (self._state_of(task["options"]["task_id"]) for task in tasks)
         return not states.READY_STATES.isdisjoint(states_now)

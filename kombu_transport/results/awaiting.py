@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from types import SimpleNamespace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from celery import states
@@ -33,11 +33,10 @@ THREADS_MAX: Final = 16
 SESSION_CHECK_S: Final = 5.0
 """Interval at which an idle wait checks its session, in case it missed the end of the session."""
 
-_T = TypeVar("_T")
 _pools: dict[str, ThreadPoolExecutor] = {}
 
 
-async def in_thread(call: Callable[[], _T], pool: str = "read", size: int = THREADS_MAX) -> _T:
+async def in_thread[T](call: Callable[[], T], pool: str = "read", size: int = THREADS_MAX) -> T:
     """Run `call` with the caller's context variables in a named pool of `size` threads.
 
     The loop's default pool is not used, because an outage would occupy all of its threads.

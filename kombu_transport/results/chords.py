@@ -21,7 +21,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import cached_property, partial
 from operator import methodcaller
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from celery import maybe_signature, states
 from celery._state import get_current_worker_task
@@ -93,8 +93,6 @@ _PART_LIMIT = "(parts_per_chord_max)"
 _ABORTED = "-aborted"
 """Follows a chord's key in the key that names the part that aborts the chord."""
 
-T = TypeVar("T")
-
 
 class _AlreadyEnded(Exception):
     """Another worker has taken over the claim, and has ended the chord."""
@@ -124,9 +122,9 @@ class ChordMixin:
         settle: Callable[[], None]
         unconfirmed: UnconfirmedWrites
 
-        def ensured(self, act: Callable[[Any], T]) -> T: ...
+        def ensured[T](self, act: Callable[[Any], T]) -> T: ...
 
-        def _while_sending(self, key: str, act: Callable[[Any], T]) -> T: ...
+        def _while_sending[T](self, key: str, act: Callable[[Any], T]) -> T: ...
 
         def _keep_session(self) -> None: ...
 

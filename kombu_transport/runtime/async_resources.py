@@ -12,15 +12,13 @@ from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import asynccontextmanager, suppress
 from contextvars import Context
 from functools import wraps
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from broker.errors import ConfigError
 from broker.system.signatures import read_signature
 from kombu_transport.runtime.async_runs import EXIT_S, Process
 
 logger = logging.getLogger(__name__)
-
-_T = TypeVar("_T")
 
 
 class _Held(NamedTuple):
@@ -32,7 +30,9 @@ _held: Final[dict[tuple[asyncio.AbstractEventLoop, Any], _Held]] = {}
 """By loop and function. A resource comes after those that it has used while opening."""
 
 
-def resource(function: Callable[[], AsyncIterator[_T]]) -> Callable[[], Coroutine[Any, Any, _T]]:
+def resource[T](
+    function: Callable[[], AsyncIterator[T]],
+) -> Callable[[], Coroutine[Any, Any, T]]:
     """Make a connection pool or client that all async tasks of a process share.
 
     Decorate an `async def` function without arguments that opens the resource, yields it and closes

@@ -22,7 +22,7 @@ from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, ClassVar, Final, NamedTuple, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple
 
 from billiard.exceptions import SoftTimeLimitExceeded
 from celery._state import get_current_worker_task
@@ -47,7 +47,6 @@ EXIT_S: Final = 5.0
 
 CURRENT_RUN: Final[ContextVar[AsyncRun | None]] = ContextVar("raftmq_async_run", default=None)
 
-_T = TypeVar("_T")
 _IS_TERMINATED: Final = "raftmq_is_terminated"  #: a message property
 _INTERRUPTS: Final = (SoftTimeLimitExceeded, SystemExit, KeyboardInterrupt)
 
@@ -270,7 +269,7 @@ class AsyncRun(Executor):
             self._reason, self.stopped_at = reason, self.stopped_at or time.monotonic()
         self._loop.call_soon_threadsafe(self._cancel)
 
-    def submit(self, call: Callable[..., _T], /, *args: Any, **options: Any) -> Future[_T]:
+    def submit[T](self, call: Callable[..., T], /, *args: Any, **options: Any) -> Future[T]:
         if self.caller is None:
             raise RuntimeError("the task has ended, so its thread runs no more calls")
         if thread_ids()[0] == self._thread:

@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache, partial, wraps
 from itertools import islice
-from typing import Any, Final, ParamSpec, Protocol
+from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 
 from celery.exceptions import SoftTimeLimitExceeded
@@ -28,8 +28,6 @@ from sqlalchemy.orm.base import PASSIVE_NO_RESULT
 
 from kombu_transport.patching import Patch, install
 from kombu_transport.runtime.sql_reads import is_known_read
-
-_P = ParamSpec("_P")
 
 logger = logging.getLogger(__name__)
 
@@ -156,11 +154,11 @@ def _innermost(owner: Connection | Session) -> Any:
     return owner.get_nested_transaction() or owner.get_transaction()
 
 
-def _true_on_error(check: Callable[_P, bool]) -> Callable[_P, bool]:
+def _true_on_error[**P](check: Callable[P, bool]) -> Callable[P, bool]:
     """Wrap a check that runs the code of a driver or the application, which can raise any error."""
 
     @wraps(check)
-    def check_or_assume(*args: _P.args, **options: _P.kwargs) -> bool:
+    def check_or_assume(*args: P.args, **options: P.kwargs) -> bool:
         try:
             return check(*args, **options)
         except SoftTimeLimitExceeded:  # raised by a signal handler, and meant for the task

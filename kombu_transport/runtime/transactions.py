@@ -7,20 +7,18 @@ from dataclasses import dataclass
 from functools import cache, partial
 from importlib import import_module
 from importlib.util import find_spec
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from celery.exceptions import SoftTimeLimitExceeded
 
 from kombu_transport.runtime.thread_state import django_connections
-
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
 _RUN_HOOKS: Final = "run_and_clear_commit_hooks"
 
 
-class CommitGate(Generic[T]):
+class CommitGate[T]:
     """Passes on the last value of each committed transaction, and drops rolled back values."""
 
     def __init__(self, accept: Callable[[T], None]) -> None:
@@ -80,7 +78,7 @@ class CommitGate(Generic[T]):
 
 
 @dataclass(slots=True, eq=False)
-class _Hook(Generic[T]):
+class _Hook[T]:
     gate: CommitGate[T]
     value: T
     commits_left: int  #: one for each Django connection, and one for all of SQLAlchemy

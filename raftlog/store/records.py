@@ -11,7 +11,6 @@ Reads verify checksums and raise `CorruptRecord` on a mismatch.
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TypeAlias
 
 import lmdb
 
@@ -57,7 +56,7 @@ IDENTITY_KEY = b"identity"
 DISK_KEY = b"disk"
 VALUE_PREFIX = b"x/"
 
-Txn: TypeAlias = "lmdb.Transaction[bytes]"
+type Txn = lmdb.Transaction[bytes]
 
 
 class Records:

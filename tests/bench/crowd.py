@@ -168,7 +168,7 @@ def _take_message(client: Client) -> int:
     while not client.is_open:
         try:
             client.open()
-        except (ConnectFailed, DeadlineExceeded):
+        except ConnectFailed, DeadlineExceeded:
             failed += 1
     channel = client.channel()
     channel.set_prefetch(1)

@@ -24,7 +24,7 @@ def resident_mb(pid: int) -> float:
     """Return a process's resident memory in MiB, or 0 if it has exited."""
     try:
         pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0.0
     return pages * os.sysconf("SC_PAGE_SIZE") / (1 << 20)
 

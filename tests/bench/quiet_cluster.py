@@ -3,15 +3,12 @@
 import io
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stdout
-from typing import TypeVar
 
 from tests.support.cluster import Cluster
 
-AnyCluster = TypeVar("AnyCluster", bound=Cluster)
-
 
 @contextmanager
-def quietly_running(cluster: AnyCluster) -> Iterator[AnyCluster]:
+def quietly_running[AnyCluster: Cluster](cluster: AnyCluster) -> Iterator[AnyCluster]:
     """Start the cluster, wait until it is ready, and stop it on exit."""
     try:
         cluster.start()

@@ -19,7 +19,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -130,7 +130,7 @@ class Benchmark:
 
     def fill(self, count: int) -> None:
         """Store weekly entries with 5,760 different schedules, each of which has run before."""
-        now = datetime.now(timezone.utc)
+        now = datetime.now(UTC)
         entries = _entries(count, self._entry("@weekly", "reports", spread=300))
         for number, (name, entry) in enumerate(entries.items()):
             cron = f"{number % 60} {number // 60 % 24} * * {(now.isoweekday() + 3) % 7}"
@@ -161,7 +161,7 @@ class Benchmark:
         print(f"idle: {share:.2%} of a core, {_memory(pid)}", flush=True)
 
     def burst(self, pid: int, count: int) -> None:
-        due = datetime.now(timezone.utc) + LEAD
+        due = datetime.now(UTC) + LEAD
         self._store.set(_entries(count, self._entry(due, "burst")))
         time.sleep(due.timestamp() - time.time())  # raises if storing took longer than `LEAD`
         cpu_s = process_cpu_s(pid)

@@ -10,7 +10,6 @@ and the error is stored in `ended`. Writes take no time, except on the nodes lis
 
 import random
 from collections.abc import Callable, Collection, Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -26,8 +25,6 @@ from broker.server.engine import Engine
 from broker.wire.peers import AnyRecord, decode_peer_frame, encode_peer_frame
 from raftlog.memory_store import MemoryStore
 from raftlog.write import GroupWrite
-
-S = TypeVar("S", bound=Service)
 
 CLIENT = b"client"
 ROUNDS_MAX = 10_000
@@ -257,7 +254,7 @@ def _has_low_priority_work(engine: Engine) -> bool:
     return engine.low_priority or any(each.raft.low_priority for each in engine.shards.values())
 
 
-def service_of(engine: Engine, kind: type[S]) -> S:
+def service_of[S: Service](engine: Engine, kind: type[S]) -> S:
     """Return the engine's service of the given class."""
     (service,) = [each for each in engine._clients.services.all if isinstance(each, kind)]
     return service

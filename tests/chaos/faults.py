@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from math import inf
 from random import Random
-from typing import TypeAlias
 
 from tests.chaos.log import now_ms
 from tests.chaos.processes import AnyProcess
@@ -29,7 +28,7 @@ STOPPED = (1, 1, 3, 5)
 READY_S = 20.0
 POLL_S = 0.1
 
-Fault: TypeAlias = Callable[[], None]
+Fault = Callable[[], None]
 
 
 class Faults:

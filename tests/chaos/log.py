@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -27,8 +27,6 @@ from broker.protocol import (
     encode_operations,
     join_answers,
 )
-
-T = TypeVar("T")
 
 
 class Record(NamedTuple):
@@ -92,7 +90,7 @@ def write_to(path: Path) -> None:
     SessionCore.take, SessionCore.receive = took, received  # type: ignore[method-assign]
 
 
-def read_from(path: Path, type: type[T]) -> Iterator[T]:
+def read_from[T](path: Path, type: type[T]) -> Iterator[T]:
     """Yield all complete records of a log file."""
     data, place = path.read_bytes(), 0
     while place + 4 <= len(data):

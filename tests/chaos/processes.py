@@ -5,7 +5,6 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeAlias
 
 import msgspec
 
@@ -16,7 +15,7 @@ from tests.support.cluster import ROOT, python_environment
 from tests.support.warm_start import Process, Starter
 
 CLIENTS = Starter("broker.client", "tests.chaos.log", "tests.chaos.stacks")
-AnyProcess: TypeAlias = "Process | subprocess.Popen[bytes]"
+type AnyProcess = Process | subprocess.Popen[bytes]
 
 
 class Processes:

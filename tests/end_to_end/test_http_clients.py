@@ -5,7 +5,7 @@ import time
 import uuid
 from base64 import b64encode
 from collections.abc import Iterator
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
 from signal import Signals
@@ -204,7 +204,7 @@ def test_tasks_sent_over_http_run_and_return_results(calm_cluster: Cluster, tmp_
 
             return eventually(poll, LIMIT_S, f"the end of task {id}")
 
-        soon = (datetime.now(timezone.utc) + timedelta(seconds=3)).isoformat()
+        soon = (datetime.now(UTC) + timedelta(seconds=3)).isoformat()
         sum_, late, wrong = send("add", 2, 3), send("add", 2, 4, eta=soon), send("fail", "no")
         far = send("add", 1, 1, countdown=3600)
         seen = ended(sum_)

@@ -230,8 +230,7 @@ def test_broken_lock_calls_on_lost_and_raises_lock_lost(client: Client, other: C
         other.locks.break_("mine")
         eventually(lambda: not mine.held, SOON_S, "it is lost")
         raise ValueError("mine")
-    if sys.version_info >= (3, 11):
-        assert "was lost" in caught.value.__notes__[0]
+    assert "was lost" in caught.value.__notes__[0]
 
 
 @pytest.mark.timing

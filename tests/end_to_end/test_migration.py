@@ -9,7 +9,7 @@ import shlex
 import textwrap
 import time
 from collections.abc import Iterator
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -98,7 +98,7 @@ class Shop:
 
     def send(self) -> None:
         """Send `READY` tasks with rotating priorities, and `SCHEDULED` tasks with an ETA."""
-        eta = datetime.now(timezone.utc) + timedelta(seconds=DUE_S)
+        eta = datetime.now(UTC) + timedelta(seconds=DUE_S)
         with app.connection_for_write(self._url) as connection:
             for number in range(READY):
                 words, priority = (str(self.ready), number), priority_of(number)

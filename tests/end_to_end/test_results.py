@@ -12,7 +12,6 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 import pytest
 
@@ -20,8 +19,6 @@ from broker.client import Client, Results
 from broker.client.results import PENDING_REQUESTS_MAX
 from broker.errors import InvalidArgument, PreconditionFailed, Unavailable
 from tests.support.cluster import Cluster, eventually, python_environment
-
-_T = TypeVar("_T")
 
 pytestmark = pytest.mark.slow
 
@@ -46,7 +43,7 @@ def kill_in_turns(cluster: Cluster, done: Callable[[], bool], seed: int) -> None
         time.sleep(chance.uniform(0.5, 1.0))
 
 
-def until_answered(call: Callable[[], _T]) -> _T:
+def until_answered[T](call: Callable[[], T]) -> T:
     """Retry a call until it gets a response. A call that timed out may have succeeded."""
     ends = time.monotonic() + 60
     while True:

@@ -5,7 +5,7 @@ import shlex
 import time
 import uuid
 from collections.abc import Iterator
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
@@ -101,7 +101,7 @@ def tasks(cluster: Cluster) -> Iterator[Tasks]:
 
 
 def eta(in_s: float) -> str:
-    return datetime.fromtimestamp(time.time() + in_s, timezone.utc).isoformat()
+    return datetime.fromtimestamp(time.time() + in_s, UTC).isoformat()
 
 
 def fill(tasks: Tasks) -> None:

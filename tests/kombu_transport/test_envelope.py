@@ -2,7 +2,7 @@
 
 import time
 import uuid
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta, timezone
 from typing import Any
 
 import pytest
@@ -22,7 +22,7 @@ def options(
     return envelope_options(properties, headers, lead_ms)
 
 
-def due(seconds: float, zone: timezone = timezone.utc) -> str:
+def due(seconds: float, zone: timezone = UTC) -> str:
     return (datetime.now(zone) + timedelta(seconds=seconds)).isoformat()
 
 
@@ -46,7 +46,7 @@ def held_s(seen: dict[str, Any] | None) -> float:
     return float(seen["not_before_ms"] / 1000 - time.time())
 
 
-@pytest.mark.parametrize("zone", [timezone.utc, timezone(timedelta(hours=-7, minutes=-30))])
+@pytest.mark.parametrize("zone", [UTC, timezone(timedelta(hours=-7, minutes=-30))])
 def test_task_is_scheduled_until_lead_time_before_eta(zone: timezone) -> None:
     assert held_s(options({**TASK, "eta": due(60, zone)})) == pytest.approx(55, abs=0.5)
     assert held_s(options({**TASK, "eta": due(60, zone)}, lead_ms=0)) == pytest.approx(60, abs=0.5)

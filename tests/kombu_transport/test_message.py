@@ -1,7 +1,7 @@
 """Tests of the conversion of messages to and from Kombu's format."""
 
 import pickle
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
@@ -211,7 +211,7 @@ def test_encode_error_names_offending_header_or_property(
         (bytearray(b"x"), b"x"),
         (
             datetime(2026, 3, 29, 2, tzinfo=timezone(timedelta(hours=2))),
-            datetime(2026, 3, 29, 0, tzinfo=timezone.utc),
+            datetime(2026, 3, 29, 0, tzinfo=UTC),
         ),
         *[(same, same) for same in (1.5, 1 << 63, -1 << 63, None, True, b"x", {"a": [1]})],
     ],

@@ -2,7 +2,7 @@
 
 import uuid
 from collections.abc import Callable
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import amqp.exceptions as amqp
@@ -354,7 +354,7 @@ def test_eta_delays_message_in_exclusive_and_durable_queues(
     connection = connect(eta_lead=0)
     queue = declared(connection, exclusive=exclusive)
     producer = Producer(connection.default_channel)
-    due = datetime.now(timezone.utc) + timedelta(seconds=1.5)
+    due = datetime.now(UTC) + timedelta(seconds=1.5)
     headers = {"task": "add", "id": "1f0c", "eta": due.isoformat()}
     with producer.batch() as batch:
         producer.publish("later", routing_key=queue.name, headers=headers)
@@ -362,7 +362,7 @@ def test_eta_delays_message_in_exclusive_and_durable_queues(
         batch.flush()
     assert bodies(queue) == ["now"]
     message = eventually(lambda: queue.get(no_ack=True), 5, "the other one")
-    late_s = (datetime.now(timezone.utc) - due).total_seconds()
+    late_s = (datetime.now(UTC) - due).total_seconds()
     assert 0 <= late_s < 1.5
     assert message.payload == "later"
     assert message.headers == {**headers, "fencing_token": message.headers["fencing_token"]}

@@ -3,7 +3,7 @@
 import re
 import time
 from collections import Counter
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from random import Random
 from uuid import uuid4
 
@@ -117,7 +117,7 @@ class InterruptedWorkflow(RandomWorkflow):
         self.size += 1
         step = self.shop.step("report", how=self.how, label=[self.seed, 0])
         if self.how == "expired":
-            step.set(expires=datetime(2000, 1, 1, tzinfo=timezone.utc))
+            step.set(expires=datetime(2000, 1, 1, tzinfo=UTC))
         elif self.how == "revoked":
             step.set(task_id=str(uuid4()))
             self.shop.app.control.revoke(step.id)

@@ -12,9 +12,8 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
-Scene = TypeVar("Scene")
 ON_SHARE = 0.5
 """Approximate fraction of fault kinds that each seed enables."""
 
@@ -41,7 +40,7 @@ class Fault(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Kind(Generic[Scene]):
+class Kind[Scene]:
     """Fault kind. `strike` injects it and returns False if it had no target."""
 
     every_ms: float  #: mean interval when enabled; each seed scales it by 0.5, 1 or 2
@@ -50,7 +49,7 @@ class Kind(Generic[Scene]):
 
 
 @dataclass
-class FaultCatalog(Generic[Scene]):
+class FaultCatalog[Scene]:
     """Registry of the fault kinds of one simulation level."""
 
     kinds: dict[str, Kind[Scene]] = field(default_factory=dict)

@@ -24,7 +24,6 @@ from base64 import b64encode
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import TypeVar
 
 from broker.wire.placement import preferred_leader, replicas_of
 from broker.wire.status import NodeStatus, QueueStatus, decode_status
@@ -44,7 +43,6 @@ RESPONSE_S = 10.0
 QUICK_ELECTION = {"RAFTMQ_ELECTION_TICKS": "5"}
 """Saves about a second at each start of a test's single node, which has no peers to wait for."""
 NODES = Starter("broker.cli", "broker.server.process", "broker.http.app", "uvloop")
-_T = TypeVar("_T")
 
 # Ignore any proxy in the environment, because tests only contact this machine.
 urllib.request.install_opener(urllib.request.build_opener(urllib.request.ProxyHandler({})))
@@ -54,7 +52,7 @@ class ClusterError(AssertionError):
     """The cluster did not reach the state that a test waited for."""
 
 
-def eventually(condition: Callable[[], _T], timeout_s: float, what: str) -> _T:
+def eventually[T](condition: Callable[[], T], timeout_s: float, what: str) -> T:
     """Poll `condition` and return its first truthy value, or raise `ClusterError`."""
     began = time.monotonic()
     deadline = began + timeout_s

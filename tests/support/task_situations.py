@@ -5,7 +5,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,7 +21,7 @@ from tests.support.cluster import eventually
 
 SLOTS = REPORTED_TASKS_MAX + 2
 WAIT_S = 60
-ETA = datetime.now(timezone.utc).replace(microsecond=0) + timedelta(days=1)
+ETA = datetime.now(UTC).replace(microsecond=0) + timedelta(days=1)
 
 
 class Expected(NamedTuple):

@@ -2,7 +2,7 @@
 
 import lzma
 from collections.abc import Iterator
-from datetime import timezone
+from datetime import UTC
 from pathlib import Path
 
 import pytest
@@ -195,7 +195,7 @@ def test_history_pauses_schedules_keys_and_unique_tasks_are_preserved(name, tmp_
                 (run.task_id, run.state) for run in client.tasks.runs(TaskFilter(task="charge"))
             ] == [("kept", "failure")]
             assert [pause.name for pause in client.paused_tasks()] == ["export"]
-            assert schedules(app).get("remind").next_run.astimezone(timezone.utc).hour == 22
+            assert schedules(app).get("remind").next_run.astimezone(UTC).hour == 22
             app.send_task("render", (3,), queue="unique", headers={"x-unique-task": "page"})
             with app.connection() as connection:
 

@@ -1,7 +1,7 @@
 """Builds Celery task messages from a name and arguments, or from a stored result."""
 
 from collections.abc import Iterable, Mapping
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from time import time
 from typing import Annotated, Any, Final, NamedTuple
 from uuid import uuid4
@@ -32,7 +32,7 @@ REPR_CHARS_MAX: Final = 1024
 """Maximum length of the arguments shown in worker logs, in characters."""
 ENDED: Final = ("SUCCESS", "FAILURE", "REVOKED", "REJECTED", "IGNORED")
 
-EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
+EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 TaskId = Annotated[str, Meta(max_length=255)]
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import click
 from click.core import ParameterSource
@@ -24,8 +24,6 @@ from broker.cli.progress import ProgressLine
 from broker.cli.settings.env_file import COPY_COMMAND, IgnoredSetting
 from broker.errors import ConfigError, RaftMQError
 from broker.wire.backups import interval_error, job_error
-
-T = TypeVar("T")
 
 NICE: Final = 10
 """Nice value for verifying a backup, which is CPU-heavy and must not slow down local nodes.
@@ -157,7 +155,7 @@ def _check_options(file: Path, verify: bool) -> None:
         raise ConfigError(f"--keep needs an existing directory, which {file} is not")
 
 
-def _setting(name: str, text: str | None, parse: Callable[[str, str], T]) -> T | None:
+def _setting[T](name: str, text: str | None, parse: Callable[[str, str], T]) -> T | None:
     """Parse an option. A regular backup ignores an invalid variable, and fails only at its end."""
     context = click.get_current_context()
     try:
@@ -204,7 +202,7 @@ def _parse_interval_ms(option: str, text: str) -> int:
     return interval_ms
 
 
-def _retry(retries: int, step: Callable[[], T]) -> T:
+def _retry[T](retries: int, step: Callable[[], T]) -> T:
     for attempt in range(retries):
         try:
             return step()

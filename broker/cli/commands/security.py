@@ -65,7 +65,7 @@ def on(force: bool, url: str) -> None:
             )
         try:
             client.set_security(True)
-        except (AccessRefused, SessionExpired):
+        except AccessRefused, SessionExpired:
             # The change itself closes this session, possibly before the confirmation arrives.
             if not own or seen.on or not _is_locked_out(url):
                 raise

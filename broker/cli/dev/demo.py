@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -38,7 +38,6 @@ LEVEL_S = 20.0
 WORKER_STOP_S = 15.0
 POLL_S = 0.05
 LOG_LINES_SHOWN = 40
-_T = TypeVar("_T")
 
 
 class DemoFailed(Exception):
@@ -256,7 +255,7 @@ class _Demo:
         del self.node_lines[:-1000]
 
 
-def wait_for(condition: Callable[[], _T], timeout_s: float, what: str) -> _T:
+def wait_for[T](condition: Callable[[], T], timeout_s: float, what: str) -> T:
     """Poll `condition` and return its first true value. Raise `DemoFailed` after `timeout_s`."""
     deadline = time.monotonic() + timeout_s
     while not (value := condition()):

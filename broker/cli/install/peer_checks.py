@@ -6,7 +6,7 @@ A node that is down is no obstacle, because a machine must be installable while 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from tempfile import NamedTemporaryFile
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -23,7 +23,6 @@ from broker.security.tls import TlsFiles
 from broker.wire.access import ADMIN_NAME
 from broker.wire.status import decode_cluster, decode_status
 
-_T = TypeVar("_T")
 _FIRST: Final = (
     "First run `raftmq install` with this file, without --renew, on all existing machines, follow "
     "its output, and give all applications the file's URL. Nodes load a new CA within 10 s"
@@ -83,9 +82,9 @@ def _check_data_is_current(plan: Plan) -> None:
             )
 
 
-def _ask_others(
-    plan: Plan, path: str, decode: Callable[[bytes], _T]
-) -> Iterator[tuple[NodeEntry, _T | None]]:
+def _ask_others[T](
+    plan: Plan, path: str, decode: Callable[[bytes], T]
+) -> Iterator[tuple[NodeEntry, T | None]]:
     """Yield each running node with its response, or with None if the request fails."""
     login = ADMIN_NAME, plan.cluster.admin_password.encode()
     with _trust_of(plan) as trust:

@@ -140,7 +140,7 @@ class RepairLink:
             self._came.clear()
             try:
                 await asyncio.wait_for(self._came.wait(), end - time.monotonic())
-            except asyncio.TimeoutError:
+            except TimeoutError:
                 return None
 
     def _part_of(self, message: bytes, number: int, node: str) -> EntryPart | None:

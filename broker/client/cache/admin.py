@@ -1,7 +1,7 @@
 """Administrative interface for inspecting and flushing caches, available as `client.caches`."""
 
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -14,9 +14,9 @@ from broker.errors import InvalidArgument
 from broker.protocol import AnyOperation, CountCaches, FlushCache, Inspect, ShowCached
 from broker.wire.cache import CachedView, CacheView, DirectoryView
 
-Build: TypeAlias = Callable[[int], AnyOperation]
-Views: TypeAlias = list[CacheView]
-Directories: TypeAlias = list[DirectoryView]
+Build = Callable[[int], AnyOperation]
+Views = list[CacheView]
+Directories = list[DirectoryView]
 
 
 class Caches:

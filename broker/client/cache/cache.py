@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 from broker.client.cache.calls import MISSING, UNKNOWN, WAIT, CacheCalls, compute_lock_arguments
 from broker.client.cache.coherence import CacheCoherence
 from broker.client.cache.copies import CachedData, CacheSettings
-from broker.client.cache.memoized import CallKeys, Key, Memoized, P, T
+from broker.client.cache.memoized import CallKeys, Key, Memoized
 from broker.client.cache.plans import Plan
 from broker.client.cache.serializers import serializer_of
 from broker.client.scopes import callers_scope
@@ -199,7 +199,7 @@ class Cache(CacheCalls):
             self.read_or_compute(self.client, key, function, ttl, wait=wait, timeout=timeout)
         )
 
-    def memoize(
+    def memoize[**P, T](
         self, ttl: float = 0.0, *, key: Key = None, name: str = "", wait: float | None = WAIT
     ) -> Callable[[Callable[P, T]], Memoized[P, T]]:
         """Return a decorator that caches a function's results by its name and arguments.
@@ -272,7 +272,7 @@ class Cache(CacheCalls):
         """Return the serialized cache entries for `keys`, omitting keys that do not exist."""
         return run(self.read_entries(keys, timeout))
 
-    def run(self, plan: Plan[T], timeout: float | None) -> T:
+    def run[T](self, plan: Plan[T], timeout: float | None) -> T:
         """Execute the requests planned for a cache call, and block until the result is ready."""
         edited = self.try_local_edit(plan)
         if edited is not None:

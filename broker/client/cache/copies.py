@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from secrets import randbelow
 from sys import getsizeof
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from broker.client.cache.eviction import LfuPolicy, LruPolicy
 from broker.client.cache.local_copy import DirectoryLease, LocalCopy
@@ -29,9 +29,9 @@ NEVER: Final = 1 << 62
 UNKNOWN_EXPIRY: Final = NEVER - 1
 """Placeholder expiry time for a key that this session acquired without reading its value."""
 
-Data: TypeAlias = "bytes | int | None"
+type Data = bytes | int | None
 """A value in its stored form, or None if the key does not exist."""
-CacheWrite: TypeAlias = "PutCached | DeleteCached | AddCached | TouchCached"
+type CacheWrite = PutCached | DeleteCached | AddCached | TouchCached
 BEFORE_ALL: Final = -1
 COPY_OVERHEAD_BYTES: Final = 380
 """Memory overhead of a copy beyond its key and value: the object, its fields and dict entries."""
@@ -376,7 +376,7 @@ class EditResult(NamedTuple):
     ttl_ms: int | None = None  #: new TTL; 0 for no expiry, None to keep the current one
 
 
-Edit: TypeAlias = "Callable[[Data, int, int], EditResult]"
+type Edit = Callable[[Data, int, int], EditResult]
 """Function that modifies a key locally, given its data, its version and the next version."""
 
 

@@ -18,7 +18,7 @@ the lease clock. All methods run on the I/O thread.
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol
 
 from broker import protocol as p
 from broker.client.cache.local_copy import CacheRenewal, DirectoryLease
@@ -33,7 +33,7 @@ MARGIN_MS: Final = 10
 RETRY_RENEWAL_MS: Final = 20
 """Delay before retrying a lease renewal that the leader neither granted nor denied."""
 
-Names: TypeAlias = "Iterable[tuple[str, str]]"
+type Names = Iterable[tuple[str, str]]
 
 
 class LeasedCopies(Protocol):

@@ -20,7 +20,7 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from types import ModuleType
-from typing import Any, Final, Generic, ParamSpec, TypeAlias, TypeVar
+from typing import Any, Final
 
 from broker.client.scopes import has_django_tenants, public_queries, scoped_name
 from broker.client.session.checks import (
@@ -32,10 +32,7 @@ from broker.errors import InvalidArgument
 from broker.system.signatures import read_signature
 from broker.wire.plain_values import DICT_TYPES
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
-Key: TypeAlias = "str | Sequence[str] | Callable[..., str] | None"
+type Key = str | Sequence[str] | Callable[..., str] | None
 
 _PLAIN: Final[tuple[type[object], ...]] = (
     datetime.datetime,  # must precede `date`, its base class
@@ -216,7 +213,7 @@ def _hidden_state(function: Any) -> str:
     return "" if is_code or hasattr(function, "__wrapped__") else "a callable object"
 
 
-class BaseMemoized(Generic[P, T]):
+class BaseMemoized[**P, T]:
     """The non-blocking methods shared by `Memoized` and `AsyncMemoized`."""
 
     def __init__(
@@ -235,7 +232,7 @@ class BaseMemoized(Generic[P, T]):
         return self if instance is None else BoundMemoized(self, instance)
 
 
-class Memoized(BaseMemoized[P, T]):
+class Memoized[**P, T](BaseMemoized[P, T]):
     """A function whose results are cached, created by `Cache.memoize`."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:

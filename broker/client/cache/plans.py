@@ -6,7 +6,7 @@ local edit instead of an operation.
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from broker.client.cache.copies import (
     CachedData,
@@ -50,11 +50,9 @@ VOLATILE_BYTES_MAX: Final = 1 << 20
 The client enforces this limit, because the leader sees the value only after the write has returned.
 """
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
-class Plan(Generic[T]):
+class Plan[T]:
     """The requests for one cache call and the function that computes its result.
 
     Attributes:
@@ -205,13 +203,13 @@ class CachePlans:
         return Plan(lambda table: (FlushRequest(table, prefix),), lambda values: values[0])
 
     @staticmethod
-    def _writes(
+    def _writes[T](
         operations: Sequence[CacheWrite], answer: Callable[[Sequence[Written]], T]
     ) -> Plan[T]:
         return Plan(lambda table: [WriteRequest(table, each) for each in operations], answer)
 
     @staticmethod
-    def _edits(
+    def _edits[T](
         edits: Sequence[tuple[str, Edit]],
         answer: Callable[[Sequence[Any]], T],
         *,

@@ -1,7 +1,7 @@
 """Administrative interface for inspecting and breaking locks, available as `client.locks`."""
 
 from collections.abc import Callable, Iterator
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -10,7 +10,7 @@ from broker.protocol import AnyOperation, BreakLock, ListLocks, ListWaits, ShowL
 from broker.wire.locks import LOCKS_MAX, Broken, LockPage, LockView, Waits
 from broker.wire.secret_locks import displayed_name
 
-Build: TypeAlias = Callable[[int], AnyOperation]
+Build = Callable[[int], AnyOperation]
 
 
 class Locks:

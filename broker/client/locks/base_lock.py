@@ -12,7 +12,6 @@ import copy
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import TypeAlias, TypeVar
 
 from broker.client.locks.acquisitions import Acquisitions, RequestGuard
 from broker.client.locks.admin import Locks
@@ -39,8 +38,7 @@ from broker.errors import DeadlineExceeded, LockError, LockLost, NotHolder, Raft
 from broker.wire.locks import Mode
 from broker.wire.secret_locks import masked_name
 
-Seconds: TypeAlias = float | None
-SomeBaseLock = TypeVar("SomeBaseLock", bound="BaseLock")
+Seconds = float | None
 
 HOLDER_LOOKUP_TIMEOUT_S = 1.0
 """Timeout, in seconds, for looking up a lock's holders to include in an error message."""
@@ -50,7 +48,7 @@ class Own:
     """Sentinel meaning "use the `wait` value that the lock was created with"."""
 
 
-Wait: TypeAlias = Seconds | type[Own]
+Wait = Seconds | type[Own]
 
 
 class BaseLock:
@@ -149,7 +147,7 @@ class BaseLock:
         for acquire in self._acquisitions.for_owner(self._agent(), self._bound_hold):
             self._acquisitions.forget(acquire)
 
-    def latest(self: SomeBaseLock) -> SomeBaseLock | None:
+    def latest[SomeBaseLock: BaseLock](self: SomeBaseLock) -> SomeBaseLock | None:
         """Return a lock object bound to this owner's latest grant, or None if there is none.
 
         The grant may have been lost. The returned object ignores later grants.
@@ -214,13 +212,15 @@ class BaseLock:
         convert.io = acquire.io
         return convert
 
-    def _bound_to(self: SomeBaseLock, hold: HeldLock) -> SomeBaseLock:
+    def _bound_to[SomeBaseLock: BaseLock](self: SomeBaseLock, hold: HeldLock) -> SomeBaseLock:
         """Return a copy of this lock object that refers only to the grant `hold` and its owner."""
         one = copy.copy(self)
         one._owner, one._bound_hold = hold.key[2], hold
         return one
 
-    def _lost_lock_factory(self: SomeBaseLock) -> Callable[[HeldLock], SomeBaseLock]:
+    def _lost_lock_factory[SomeBaseLock: BaseLock](
+        self: SomeBaseLock,
+    ) -> Callable[[HeldLock], SomeBaseLock]:
         """Return a factory for the lock object that is passed to `on_lost`.
 
         The factory has no strong reference to this object or its acquisitions, because garbage

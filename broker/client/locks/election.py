@@ -12,7 +12,7 @@ prevent this have to compare tokens.
 import os
 import socket
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from broker.client.locks.admin import Locks
 from broker.client.locks.base_lock import BaseLock, Own, Wait
@@ -22,10 +22,8 @@ from broker.client.locks.owners import new_agent
 from broker.client.session.awaiting import run
 from broker.client.session.session import Session
 
-SomeLock = TypeVar("SomeLock", bound=BaseLock)
 
-
-class BaseLeadership(Generic[SomeLock]):
+class BaseLeadership[SomeLock: BaseLock]:
     """The non-blocking methods shared by `Leadership` and `AsyncLeadership`."""
 
     def __init__(self, lock: SomeLock) -> None:
@@ -89,10 +87,7 @@ class Leadership(BaseLeadership[Lock]):
         run(self._exit_block(error))
 
 
-SomeLeadership = TypeVar("SomeLeadership", bound=BaseLeadership[Any])
-
-
-class Candidate(Generic[SomeLock, SomeLeadership]):
+class Candidate[SomeLock: BaseLock, SomeLeadership: BaseLeadership[Any]]:
     """Base class for candidates in a leader election.
 
     All threads or tasks that share a candidate object count as a single lock owner.

@@ -1,7 +1,7 @@
 """Builds lock errors whose messages state what is still held and what to do next."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from broker.client.locks.calls import Convert, LockCall
 from broker.errors import Deadlock, LockError, LockLost, LockTimeout, NotHolder, RaftMQError
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from broker.client.locks.calls import HeldLock, Key
     from broker.wire.locks import LockView
 
-Participant: TypeAlias = tuple[int, int, str, str, int, int]
+type Participant = tuple[int, int, str, str, int, int]
 """A member of a deadlock cycle, as (session, agent, domain, name, mode, token). See `Deadlock`."""
 
 CYCLE_SHOWN_MAX = 12

@@ -15,7 +15,6 @@ ones, and the protected resource must reject any token lower than the highest it
 
 from collections.abc import Callable
 from functools import partial
-from typing import Generic, TypeVar
 
 from broker.client.locks.base_lock import BaseLock, Own, Wait
 from broker.client.locks.calls import HeldLock, OnLoss
@@ -122,10 +121,7 @@ class Lock(BaseLock):
         return lambda hold, reason: call(partial(notify, hold, reason))
 
 
-AnyLock = TypeVar("AnyLock")
-
-
-class RWLock(Generic[AnyLock]):
+class RWLock[AnyLock]:
     """A reader-writer lock, created by `Client.rwlock`.
 
     It is held by any number of readers or by one writer. A waiting writer takes priority over

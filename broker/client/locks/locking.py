@@ -1,10 +1,11 @@
 """Factory methods and argument validation for locks, semaphores and elections."""
 
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
+from broker.client.locks.base_lock import BaseLock
 from broker.client.locks.calls import LockSpec
-from broker.client.locks.election import Candidate, Election, SomeLock
+from broker.client.locks.election import Candidate, Election
 from broker.client.locks.lock import Lock, RWLock
 from broker.client.locks.owners import FIRST_GENERATED
 from broker.client.session.checks import check_number, checked_seconds
@@ -62,11 +63,10 @@ def checked_limit(limit: int) -> int:
 
 TTL = 10.0
 
-SomeElection = TypeVar("SomeElection", bound=Candidate[Any, Any])
-OnLost = Callable[[SomeLock, str], object]
+type OnLost[SomeLock] = Callable[[SomeLock, str], object]
 
 
-class LockFactory(Generic[SomeLock, SomeElection]):
+class LockFactory[SomeLock: BaseLock, SomeElection: Candidate[Any, Any]]:
     """Creates locks, semaphores and elections. Nothing is sent until one is acquired.
 
     The factory methods share these arguments.

@@ -2,13 +2,12 @@
 
 from collections import deque
 from collections.abc import Callable
-from typing import TypeAlias
 
 from broker.client.queues.deliveries import ConsumerCancelled, Delivery
 from broker.client.session.io_thread import IoThread, Mailbox
 from broker.client.session.wake_signal import WakeSignal
 
-Event: TypeAlias = Delivery | ConsumerCancelled
+Event = Delivery | ConsumerCancelled
 
 
 AUTO_ACK_BATCH = 256

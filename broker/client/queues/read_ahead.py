@@ -7,9 +7,6 @@ buffer, so a single long task or a stall does not change the amount.
 
 from collections import deque
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
-
-DeliveryT = TypeVar("DeliveryT")
 
 WAIT_MS = 20
 WAIT_MS_MAX = 50
@@ -27,7 +24,7 @@ BACKLOG_SIGNS = 8
 
 
 @dataclass(slots=True, eq=False)
-class ReadAhead(Generic[DeliveryT]):
+class ReadAhead[DeliveryT]:
     """A channel's read-ahead buffer and the measurements that size it."""
 
     allowed: bool = False  #: enabled by the application, even for messages under a limit

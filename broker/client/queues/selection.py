@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from broker.client.queues.messages import Messages, Page
 from broker.client.queues.statuses import own_queues, require_counts
@@ -24,10 +24,10 @@ from broker.errors import NotFound
 from broker.task_model.dead_letters import outcome_key
 from broker.wire.queues import LIMIT_MAX, UNROUTABLE_TASKS, MessageView
 
-Cursor: TypeAlias = "tuple[int, ...] | None"
-Target: TypeAlias = "tuple[str, str | None]"
+type Cursor = tuple[int, ...] | None
+type Target = tuple[str, str | None]
 """Destination of a move, as (exchange, routing key). None keeps the original routing keys."""
-Action: TypeAlias = "Callable[[list[MessageView]], ActionResult]"
+type Action = Callable[[list[MessageView]], ActionResult]
 
 ALREADY_READY = "the message is already ready for delivery"
 """The only reason for skipping a message that leaves no work undone."""

@@ -1,13 +1,11 @@
 """Lets each client call be written once, as a coroutine, for both threads and asyncio."""
 
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from broker.client.session.calls import Call
 from broker.client.session.io_thread import IoThread
 from broker.client.session.session import Session
-
-T = TypeVar("T")
 
 
 class WaitStrategy:
@@ -24,7 +22,7 @@ class WaitStrategy:
         """Return the call's result or raise its error. Raise `DeadlineExceeded` on timeout."""
         return io.wait(call, timeout)
 
-    async def run_blocking(self, function: Callable[[], T]) -> T:
+    async def run_blocking[T](self, function: Callable[[], T]) -> T:
         """Run a function that may block, and return its result."""
         return function()
 
@@ -33,7 +31,7 @@ class WaitStrategy:
         return function()
 
 
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
+def run[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine synchronously and return its result.
 
     The coroutine must wait only through the blocking `WaitStrategy`.
@@ -53,5 +51,5 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     return results[0]
 
 
-async def _store_result(coroutine: Coroutine[Any, Any, T], results: list[T]) -> None:
+async def _store_result[T](coroutine: Coroutine[Any, Any, T], results: list[T]) -> None:
     results.append(await coroutine)

@@ -7,11 +7,11 @@ can also pass them on to children that it started before it connected, such as a
 import os
 import struct
 import zlib
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
-_Url: TypeAlias = tuple[str, ...]
+_Url = tuple[str, ...]
 _HEADER: Final = struct.Struct("<II")  # length and checksum, because a child reads without a lock
 
 _by_url: dict[_Url, list[str]] = {}

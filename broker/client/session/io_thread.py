@@ -24,7 +24,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any
 
 import zmq
 
@@ -94,8 +94,7 @@ EXTENSION_MS = 6_000
 FRAMES_PER_ITERATION = 64
 THREAD_NAME = "raftmq-client"
 
-T = TypeVar("T")
-Command: TypeAlias = "tuple[Callable[..., None], tuple[Any, ...]]"
+type Command = tuple[Callable[..., None], tuple[Any, ...]]
 
 _inherited: list[object] = []  # objects inherited across a fork; never used or freed
 _threads: weakref.WeakSet[IoThread] = weakref.WeakSet()
@@ -782,7 +781,7 @@ class IoThread:
         self._link = None
 
 
-class Mailbox(Generic[T]):
+class Mailbox[T]:
     """Thread-safe queue that passes items from the I/O thread to the application."""
 
     def __init__(self) -> None:

@@ -11,7 +11,7 @@ by the I/O thread, or by a simulation.
 
 from collections.abc import Callable, Iterable, Iterator
 from heapq import heappop, heappush
-from typing import Any, TypeAlias
+from typing import Any
 
 from broker.client.session.calls import Call, PublishGroup
 from broker.errors import RaftMQError
@@ -46,11 +46,11 @@ WATCHED_KEY_BYTES = 512
 A node routes all keys of a frame in one loop iteration.
 """
 
-Build: TypeAlias = Callable[[int], AnyOperation]
+Build = Callable[[int], AnyOperation]
 """Function that builds an operation from its sequence number (`seq`)."""
-Answered: TypeAlias = Callable[[Any], None]
-Refused: TypeAlias = Callable[[RaftMQError], None]
-Entry: TypeAlias = "tuple[AnyOperation, Call | None, Answered | None, Refused | None]"
+Answered = Callable[[Any], None]
+Refused = Callable[[RaftMQError], None]
+type Entry = tuple[AnyOperation, Call | None, Answered | None, Refused | None]
 
 
 class Sender:

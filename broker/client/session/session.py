@@ -16,7 +16,7 @@ import time
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import zmq
 
@@ -47,8 +47,6 @@ CLOSE_S = 5.0
 _sessions: weakref.WeakSet[Session] = weakref.WeakSet()
 _child = 0
 """Id of the process in which `_register_child_finalizer` last registered its finalizer."""
-
-SomeSession = TypeVar("SomeSession", bound="Session")
 
 
 class SessionSettings(NamedTuple):
@@ -111,7 +109,7 @@ class Session:
 
     # --- lifecycle ------------------------------------------------------------------------
 
-    def open(self: SomeSession, timeout: float | None = None) -> SomeSession:
+    def open[SomeSession: Session](self: SomeSession, timeout: float | None = None) -> SomeSession:
         """Open the session if it is not open. Raise `ConnectFailed` if no node responds in time."""
         self.io_thread(timeout)
         return self
@@ -140,7 +138,7 @@ class Session:
         if io is not None:
             io.abandon(ClientClosed("the client was garbage-collected"))
 
-    def __enter__(self: SomeSession) -> SomeSession:
+    def __enter__[SomeSession: Session](self: SomeSession) -> SomeSession:
         return self.open()
 
     def __exit__(self, *_: object) -> None:

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -28,7 +28,7 @@ ALL: Final = TaskFilter()
 PAGE_S: Final = 0.2
 """Default search time, in seconds, after which a partial page is returned."""
 
-OnProgress: TypeAlias = Callable[[int], object]
+type OnProgress = Callable[[int], object]
 """Progress callback for a long search. It receives the number of runs still to be scanned."""
 
 

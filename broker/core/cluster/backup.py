@@ -16,7 +16,7 @@ directories. A backup file is a sequence of these parts (`broker/backup/file_for
 `broker/backup/restored_state.py` builds the state of a new cluster.
 """
 
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -99,7 +99,7 @@ class EntriesPart(msgspec.Struct, frozen=True, array_like=True, tag=3):
     entries: list[Entry]
 
 
-BackupPart: TypeAlias = CheckpointPart | BodiesPart | EntriesPart
+BackupPart = CheckpointPart | BodiesPart | EntriesPart
 
 
 class BackupAnswer(msgspec.Struct, frozen=True, array_like=True):

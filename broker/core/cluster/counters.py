@@ -5,11 +5,9 @@ The counters are plain ints, so an increment takes only tens of nanoseconds.
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from broker.wire.limit_usage import LimitUsage
-
-Counts = TypeVar("Counts")
 
 
 @dataclass(slots=True)
@@ -60,7 +58,7 @@ class Counters:
     failed_jobs: list[str] = field(default_factory=list)
     """Names of the background jobs that have had an unexpected error."""
 
-    def of(self, kind: type[Counts]) -> Counts:
+    def of[Counts](self, kind: type[Counts]) -> Counts:
         """Return the counters of the given class, creating them on first use."""
         counts: Counts | None = self.services.get(kind)
         if counts is None:

@@ -1,12 +1,11 @@
 """Problems of other nodes that are reported for as long as those nodes keep showing them."""
 
 from dataclasses import dataclass
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from broker.core.metadata.nodes import NODES_MAX
 
 EXPIRY_MS: Final = 5000
-T = TypeVar("T")
 
 
 class Wait(NamedTuple):
@@ -17,13 +16,13 @@ class Wait(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class _Notice(Generic[T]):
+class _Notice[T]:
     value: T
     first_ms: int
     last_ms: int
 
 
-class Notices(Generic[T]):
+class Notices[T]:
     """One notice per node, which expires unless it is repeated."""
 
     def __init__(self, confirm_ms: int = 0) -> None:

@@ -1,7 +1,7 @@
 """Plans the safe sequence of steps that moves a group's replicas to their target nodes."""
 
 from collections.abc import Collection, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from raftlog.membership import Change, MembershipStep, StepKind, is_joint, members
 from raftlog.messages import Membership
@@ -27,7 +27,7 @@ class NothingToDo(NamedTuple):
     for_nodes: tuple[int, ...] = ()  #: the nodes that must make progress first
 
 
-Move: TypeAlias = Change | HandOver | NothingToDo | None
+Move = Change | HandOver | NothingToDo | None
 """The next step, or None if the group already matches its target."""
 
 

@@ -23,7 +23,7 @@ is empty.
 """
 
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -46,7 +46,7 @@ from broker.wire.backups import BackupFinish, BackupRecord, BackupsUnwatch
 from broker.wire.base import Command
 from broker.wire.mutes import Mute, MuteSet
 
-Declared: TypeAlias = QueueRecord | Refusal | None
+type Declared = QueueRecord | Refusal | None
 
 _topology = msgspec.msgpack.Decoder(TopologyState)
 _registry = msgspec.msgpack.Decoder(list[SessionRecord])

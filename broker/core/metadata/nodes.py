@@ -1,7 +1,7 @@
 """The node list in shard 0: the cluster's members and the nodes that are joining or leaving."""
 
 from collections.abc import Iterator
-from enum import Enum
+from enum import StrEnum
 
 import msgspec
 
@@ -16,7 +16,7 @@ FORMER_DISKS_MAX = 64
 """Number of earlier disk IDs kept per node. An older directory is not rebuilt automatically."""
 
 
-class NodeState(str, Enum):
+class NodeState(StrEnum):
     """The state of a node in the cluster."""
 
     JOINING = "joining"  #: has a nonvoting replica of shard 0

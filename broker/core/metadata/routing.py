@@ -10,7 +10,7 @@ if it has one.
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from operator import itemgetter
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import msgspec
 
@@ -23,7 +23,7 @@ from broker.wire.queues import LOST_TASKS, UNROUTABLE_TASKS
 from broker.wire.set_aside import TaskRule
 from broker.wire.settings import Overflow, QueueSettings
 
-Headers: TypeAlias = Callable[[], Mapping[str, object]]
+type Headers = Callable[[], Mapping[str, object]]
 """A function that returns a message's headers, so that they are decoded only when needed."""
 
 # --- Exchanges: bindings and routing ---
@@ -36,9 +36,9 @@ Headers: TypeAlias = Callable[[], Mapping[str, object]]
 
 
 KINDS = ("direct", "fanout", "topic", "headers")
-Target: TypeAlias = tuple[int, int]
+Target = tuple[int, int]
 """A queue's address: (shard, queue ID)."""
-Destination: TypeAlias = Target | str
+type Destination = Target | str
 """The destination of a binding: a queue's address or an exchange's name."""
 
 ROUTES_MAX = 4096  #: maximum cached routes per exchange; at the limit the cache is cleared

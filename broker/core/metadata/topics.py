@@ -4,9 +4,7 @@ A routing key is a sequence of words separated by dots; the empty key has no wor
 `*` matches exactly one word and `#` matches zero or more words.
 """
 
-from typing import TypeAlias
-
-Words: TypeAlias = tuple[str, ...]
+type Words = tuple[str, ...]
 
 
 def words_of(key: str) -> Words:

@@ -9,7 +9,7 @@ Routine application traffic (declaring, publishing, consuming, locking and cachi
 
 import re
 from collections.abc import Iterable, Mapping
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any, Final
 
 import msgspec
@@ -199,7 +199,7 @@ class AuditLog:
         self._write(self._record(user, address, did, {"vhost": vhost}), f"refused: {why}")
 
     def _record(self, user: str, address: str, did: str, what: dict[str, Any]) -> AuditRecord:
-        at = datetime.fromtimestamp(self._cluster.unix_ms / 1000, timezone.utc)
+        at = datetime.fromtimestamp(self._cluster.unix_ms / 1000, UTC)
         return AuditRecord(
             at=at.isoformat(timespec="milliseconds"),
             node=self._cluster.node,

@@ -20,7 +20,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -54,8 +54,7 @@ PAUSE_MAX_MS: Final = 50
 
 FULL: Final = "too many queries are pending (questions_max, questions_bytes_max): try again later"
 
-OnAnswer: TypeAlias = "Callable[[msgspec.Raw | Refusal], None]"
-T = TypeVar("T")
+type OnAnswer = Callable[[msgspec.Raw | Refusal], None]
 
 
 class View(NamedTuple):
@@ -171,7 +170,7 @@ class QueryDispatcher:
         self._paused_until_ms = 0  # by `steady_ms`, because `now_ms` advances only with ticks
         self._rounds = 0
 
-    def register(
+    def register[T](
         self,
         kind: str,
         question: type[T],

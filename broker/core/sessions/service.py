@@ -15,7 +15,7 @@ does not override.
 
 from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, ClassVar, Concatenate, ParamSpec, TypeAlias, TypeVar
+from typing import Any, ClassVar, Concatenate
 
 from broker.core.cluster.clock import AwakeClock
 from broker.core.cluster.cluster import Cluster
@@ -155,12 +155,9 @@ class Service:
         return {}
 
 
-Route: TypeAlias = Callable[[Caller, Any, bool], Plan]
-BeforeLog: TypeAlias = Callable[[Shard, int, bytes, int], None]
-EntryHandler: TypeAlias = Callable[[AppliedEntry, Any], None]
-T = TypeVar("T")
-Answer = TypeVar("Answer")
-Given = ParamSpec("Given")
+Route = Callable[[Caller, Any, bool], Plan]
+type BeforeLog = Callable[[Shard, int, bytes, int], None]
+type EntryHandler = Callable[[AppliedEntry, Any], None]
 
 
 class Services:
@@ -199,7 +196,7 @@ class Services:
         self.capture_status = self._overrides_of(Service.capture_status)
         self.build_report = self._overrides_of(Service.build_report)
 
-    def _overrides_of(
+    def _overrides_of[**Given, Answer](
         self, hook: Callable[Concatenate[Service, Given], Answer]
     ) -> tuple[Callable[Given, Answer], ...]:
         """Return the bound methods of the services that override `hook`."""
@@ -209,7 +206,7 @@ class Services:
         )
 
 
-def _build_dispatch_table(parts: Iterable[tuple[tuple[type, ...], T]]) -> dict[type, T]:
+def _build_dispatch_table[T](parts: Iterable[tuple[tuple[type, ...], T]]) -> dict[type, T]:
     """Map each type to its handler, asserting that only one service claims it."""
     owners: dict[type, T] = {}
     for kinds, method in parts:

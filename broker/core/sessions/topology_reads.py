@@ -6,12 +6,11 @@ is no leader or the response is lost, `retry_reads` queues them for another requ
 """
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 from broker.core.shard.shard import Shard
 from raftlog.errors import ReadRefused
 
-ReadCallback: TypeAlias = Callable[[], None]
+type ReadCallback = Callable[[], None]
 """A callback to run once this node has the latest topology."""
 
 

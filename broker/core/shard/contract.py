@@ -4,7 +4,7 @@ from array import array
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import Any, ClassVar, NamedTuple, Protocol, TypeAlias
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 import msgspec
 
@@ -17,7 +17,7 @@ from broker.wire.commands import index_of
 from broker.wire.effects import Effect
 from broker.wire.queues import Transfer
 
-Place: TypeAlias = Callable[[str, str], int]
+Place = Callable[[str, str], int]
 """Function that maps (virtual host, queue name) to a shard, identically on every replica."""
 
 
@@ -38,7 +38,7 @@ class ReplyAfterEffects(NamedTuple):
     answer: Any
 
 
-Answer: TypeAlias = Any
+Answer = Any
 """The result of an operation, which determines the response to the client.
 
 - None means success, and the client receives a plain confirm.
@@ -49,7 +49,7 @@ Answer: TypeAlias = Any
 - Any other value is sent in a `Reply`.
 """
 
-Apply: TypeAlias = Callable[[Any], Answer]
+type Apply = Callable[[Any], Answer]
 """Function that applies a command and returns its `Answer`.
 
 It appends effects to the `Context`, and they are emitted after the response. The result is
@@ -57,7 +57,7 @@ discarded if the command did not come from a client.
 """
 
 
-InFlightMessage: TypeAlias = tuple[int, str]
+type InFlightMessage = tuple[int, str]
 """A (message ID, queue name) pair."""
 
 

@@ -8,7 +8,7 @@ for retries makes that safe, at no cost for any other publish.
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterable
-from typing import Final, TypeAlias
+from typing import Final
 
 from broker.core.shard.sessions import AppliedOperations
 
@@ -16,7 +16,7 @@ SESSIONS_MAX: Final = 10_000
 OPERATIONS_MAX: Final = 200_000
 """Beyond either limit, the oldest sessions are forgotten, and a resend may be a duplicate."""
 
-EndedState: TypeAlias = list[tuple[int, tuple[int, ...]]]
+EndedState = list[tuple[int, tuple[int, ...]]]
 
 
 class EndedSessions:

@@ -8,7 +8,7 @@ interrupted anywhere. The caller must persist each write before it takes the nex
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Final, TypeAlias
+from typing import Final
 
 from broker.core.shard.checkpoints import Checkpointer
 from broker.core.shard.garbage import COPY_BYTES_MAX
@@ -21,7 +21,7 @@ RECORDS_MAX: Final = 1024
 DELETED_BYTES_MAX: Final = 8 << 20
 """Size of the deleted entries at which a write is closed."""
 
-Rewrites: TypeAlias = Mapping[int, Callable[[bytes], bytes]]
+type Rewrites = Mapping[int, Callable[[bytes], bytes]]
 """Maps the ID of a live command that contains deleted data to a function that removes that data."""
 
 

@@ -2,13 +2,13 @@
 
 from collections import deque
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
 from broker.wire.effects import MessageFetched, Refuse, Reply
 
-CachedResponse: TypeAlias = Reply | Refuse | MessageFetched
+CachedResponse = Reply | Refuse | MessageFetched
 """A response that is cached in full. A plain `Confirm` is cached as None."""
 
 

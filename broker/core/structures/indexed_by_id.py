@@ -2,14 +2,12 @@
 
 from array import array
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from broker.core.structures.sorted_ids import SortedIds
 
-_V = TypeVar("_V")
 
-
-class IndexedById(dict[int, _V]):
+class IndexedById[V](dict[int, V]):
     """A dictionary whose message ids are also kept sorted, for range queries.
 
     Modify it only by assignment and `pop`.
@@ -17,12 +15,12 @@ class IndexedById(dict[int, _V]):
 
     __slots__ = ("ids",)
 
-    def __init__(self, items: Iterable[tuple[int, _V]] = ()) -> None:
+    def __init__(self, items: Iterable[tuple[int, V]] = ()) -> None:
         super().__init__(items)
         self.ids = SortedIds()
         self.ids.extend(array("Q", sorted(self)), 0)
 
-    def __setitem__(self, id: int, value: _V) -> None:
+    def __setitem__(self, id: int, value: V) -> None:
         super().__setitem__(id, value)
         self.ids.add(id)
 

@@ -21,7 +21,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from broker.core.structures.sorted_ids import pack_numbers, unpack_numbers
 
@@ -29,7 +29,7 @@ CHUNK_MAX: Final = 512
 _NUMBER: Final = 1 << 63
 _NEVER: Final = (1 << 64) - 1
 
-Packed: TypeAlias = tuple[list[bytes], bytes, bytes, bytes]
+type Packed = tuple[list[bytes], bytes, bytes, bytes]
 """A serialized `KeyTable`: its keys, versions, numbers and expiry times.
 
 The last three are arrays of little-endian 64-bit integers.

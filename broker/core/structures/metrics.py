@@ -4,11 +4,8 @@ from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
-from typing import TypeVar
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
-
-Family = TypeVar("Family", CounterMetricFamily, GaugeMetricFamily)
 
 
 @dataclass(slots=True)
@@ -38,7 +35,9 @@ class DurationHistogram:
         return list(zip(bounds, map(float, accumulate(self.within)), strict=True))
 
 
-def with_samples(family: Family, series: Iterable[tuple[Sequence[str], float]]) -> Family:
+def with_samples[Family: (CounterMetricFamily, GaugeMetricFamily)](
+    family: Family, series: Iterable[tuple[Sequence[str], float]]
+) -> Family:
     """Add (label values, value) samples to a metric family, and return the family."""
     for labels, number in series:
         family.add_metric(labels, number)

@@ -20,7 +20,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import filterfalse
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 CHUNK = 1024  #: maximum entries per chunk; a chunk less than a quarter full may be merged
 _SPARSE = CHUNK // 4
@@ -55,10 +55,7 @@ def slice_numbers(numbers: array[int], start: int, end: int) -> Iterator[array[i
         yield numbers[at : min(at + NUMBERS_PER_SLICE, end)]
 
 
-Key = TypeVar("Key", bound="tuple[str, ...] | str | int")
-
-
-class SortedKeys(Generic[Key]):
+class SortedKeys[Key: "tuple[str, ...] | str | int"]:
     """A sorted set of keys that can be paginated while keys are added and removed."""
 
     __slots__ = ("_captured", "_chunks", "_lasts", "_length")

@@ -12,8 +12,8 @@ import logging
 import ssl
 import time
 from collections.abc import Callable
-from datetime import datetime, timezone
-from typing import Any, Final, TypeAlias
+from datetime import UTC, datetime
+from typing import Any, Final
 
 from broker.config import Config, split_address
 from broker.errors import ConfigError, ResourceUnusable
@@ -96,7 +96,7 @@ class Certificates:
             )
 
     def _expiry_text(self) -> str:
-        return datetime.fromtimestamp(self._ends, timezone.utc).strftime("%Y-%m-%d %H:%M UTC")
+        return datetime.fromtimestamp(self._ends, UTC).strftime("%Y-%m-%d %H:%M UTC")
 
     def _load(self) -> None:
         server = server_context(self._trust, _NAMES)
@@ -148,7 +148,7 @@ def _certificate_error(trust: TlsFiles, fault: TlsFault, host: str, how: str) ->
 # --- Logging of failed connections ---------------------------
 
 
-OnFault: TypeAlias = "Callable[[str, TlsFault], None]"
+type OnFault = Callable[[str, TlsFault], None]
 
 REPEAT_INTERVAL_S: Final = 60.0
 """Minimum interval between identical log messages."""

@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice
-from typing import Any, Generic, TypeAlias
+from typing import Any
 
 from broker.config import WILDCARDS
 from broker.security.tls import Fault, Tls, TlsFault
@@ -37,7 +37,7 @@ from broker.server.net.connection import (
 from broker.server.net.large_messages import LargeMessages
 from broker.server.net.peer_auth import PeerAuthenticator
 from broker.server.net.socket_watcher import SocketWatcher
-from broker.server.net.unknown_connections import T, UnknownConnections, share_of_files, source_of
+from broker.server.net.unknown_connections import UnknownConnections, share_of_files, source_of
 from broker.wire.zmtp import PREFIX_BYTES, UNKNOWN_SENDER_BYTES_MAX, ZmtpDecoder, encode_handshake
 
 BACKLOG = 8192
@@ -79,21 +79,21 @@ _OPENING = encode_handshake(b"ROUTER")
 
 log = logging.getLogger("raftmq.port")
 
-TrustCheck: TypeAlias = Callable[[bytes, bytes], bool]
+type TrustCheck = Callable[[bytes, bytes], bool]
 """Callback that decides whether a sender may send large messages.
 
 It receives the connection's identity and the first bytes of the message.
 """
 
 
-Find: TypeAlias = "Callable[..., list[tuple[Any, ...]]]"
+type Find = Callable[..., list[tuple[Any, ...]]]
 """The type of `socket.getaddrinfo`."""
 
 PER_SOURCE_MAX = 2
 """Maximum number of TLS handshakes per source address in one batch."""
 
 
-class RoundRobinQueue(Generic[T]):
+class RoundRobinQueue[T]:
     """A queue of connections that is served round-robin by source address."""
 
     def __init__(self) -> None:

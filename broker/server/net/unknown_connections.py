@@ -8,9 +8,6 @@ address.
 import resource
 import socket
 from collections.abc import Collection, Iterator
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 FILES_SHARE = 5
 """Each port may use 1/`FILES_SHARE` of the process's file descriptors for untrusted connections."""
@@ -38,7 +35,7 @@ def share_of_files(most: int) -> int:
     return most if limit == resource.RLIM_INFINITY else max(1, min(most, limit // FILES_SHARE))
 
 
-class UnknownConnections(Generic[T]):
+class UnknownConnections[T]:
     """Untrusted connections, grouped by source address and ordered by arrival."""
 
     def __init__(self) -> None:

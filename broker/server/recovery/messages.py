@@ -3,7 +3,7 @@
 The command repeats a request until it has a response that is not `is_pending`.
 """
 
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -56,7 +56,7 @@ class Release(msgspec.Struct, frozen=True, array_like=True, tag=7):
     """Discard this attempt's files, and continue with the current data."""
 
 
-Step: TypeAlias = Survey | HoldNode | Read | Write | Prepare | Commit | Release
+Step = Survey | HoldNode | Read | Write | Prepare | Commit | Release
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):

@@ -5,7 +5,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -22,11 +22,10 @@ OUTDATED_REASON: Final = (
 )
 OPEN_AFTER_S: Final = 1.0
 """How long the ports stay closed, since refused connections make peers and clients fail over."""
-T = TypeVar("T")
 log = logging.getLogger("raftmq.node")
 
 
-async def stay_reachable(config: Config, wait: Awaitable[T], reason: str) -> T:
+async def stay_reachable[T](config: Config, wait: Awaitable[T], reason: str) -> T:
     """Await `wait`, and meanwhile serve the standby ports, which report any `reason`."""
 
     def report() -> NodeReport:

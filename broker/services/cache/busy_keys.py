@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Final
 
 from broker.core.sessions.queries import DeferredAnswer
 from broker.services.cache.routes import ReadQuestion
@@ -12,7 +12,7 @@ from broker.wire.commands import CacheChange, CacheExpire, CacheWrite
 
 CHANGE_BYTES: Final = 256
 
-Name: TypeAlias = tuple[int, int]
+Name = tuple[int, int]
 """The identity of a write: (session ID, sequence number within the session)."""
 
 
@@ -41,7 +41,7 @@ class PendingRead:
     keep: bool
 
 
-Waiting: TypeAlias = PendingWrite | PendingRead
+type Waiting = PendingWrite | PendingRead
 
 
 class WaitQueue:

@@ -10,7 +10,7 @@
 """
 
 from collections import Counter
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
@@ -25,11 +25,11 @@ from broker.wire.cached_types import split_types
 from broker.wire.peers import ReplyRecord
 from broker.wire.placement import cache_key, cache_shard
 
-CacheChange: TypeAlias = (
+CacheChange = (
     p.PutCached | p.DeleteCached | p.AddCached | p.TouchCached | p.OwnCached | p.ReturnCached
 )
-OfShard: TypeAlias = p.JoinCache | p.RenewCache | p.LeaveCache | p.SeeInvalidated
-CacheOperation: TypeAlias = (
+OfShard = p.JoinCache | p.RenewCache | p.LeaveCache | p.SeeInvalidated
+CacheOperation = (
     CacheChange | OfShard | p.ReadCache | p.FlushCache | p.ShowCached | p.CountCaches | p.ListCached
 )
 

@@ -17,7 +17,7 @@ in one of several thousand blocks and cost only an unnecessary read.
 import struct
 import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -47,7 +47,7 @@ BLOCK_BYTES: Final = 96 << 10
 FOLDED_BLOCK_CAUSES: Final = 5
 """Number of failure causes per `Kind` that stay separate when a block's rare causes are merged."""
 
-Kind: TypeAlias = tuple[str, str, str, int, str]
+Kind = tuple[str, str, str, int, str]
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True, gc=False):

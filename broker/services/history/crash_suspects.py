@@ -14,7 +14,7 @@ at their next crash.
 
 from collections import defaultdict
 from collections.abc import Iterable
-from typing import Final, TypeAlias
+from typing import Final
 
 from broker.wire.tasks import GoneWorker
 
@@ -29,7 +29,7 @@ CRASH_PAUSE_MS: Final = 600_000
 five minutes.
 """
 
-_Loss: TypeAlias = tuple[GoneWorker, list[int]]  #: a worker, and its messages of one task
+type _Loss = tuple[GoneWorker, list[int]]  #: a worker, and its messages of one task
 
 
 class CrashSuspects:

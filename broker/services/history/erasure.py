@@ -4,7 +4,7 @@ See `broker.wire.erasure` for the protocol, and `eraser.py` for the leader's par
 """
 
 from collections.abc import Collection, Iterator
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -16,7 +16,7 @@ from broker.wire.tasks import OTHER_TASKS
 PENDING_MAX: Final = 100
 """Maximum number of unfinished erasures in a shard. Further ones are rejected."""
 
-Failures: TypeAlias = Collection[tuple[str, int]]
+type Failures = Collection[tuple[str, int]]
 """Identifies last errors by task name and the time of the failure."""
 
 

@@ -14,7 +14,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -22,7 +22,7 @@ from broker.core.structures.sorted_ids import SortedIds, pack_numbers, unpack_nu
 from broker.wire.task_ends import EndState, TaskEnd, encode_end
 from broker.wire.tasks import HistoryCheck, HistoryThin
 
-Row: TypeAlias = tuple[int, str, str, bytes]
+Row = tuple[int, str, str, bytes]
 """One finished run in the history: an `EndedTask` whose `TaskEnd` is still encoded."""
 
 ROW_BYTES: Final = 32

@@ -11,7 +11,7 @@ and slices.
 
 from collections import Counter
 from functools import cached_property
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -28,9 +28,9 @@ NAMES_MAX: Final = 1000
 SHARD_NAMES_MAX: Final = 5000
 """Maximum number of task names in a shard, across all virtual hosts."""
 
-ByName: TypeAlias = dict[str, TaskCounts]
-Trends: TypeAlias = dict[tuple[str, str], Trend]
-Closed: TypeAlias = tuple[int, dict[str, bytes]]
+ByName = dict[str, TaskCounts]
+Trends = dict[tuple[str, str], Trend]
+Closed = tuple[int, dict[str, bytes]]
 """A closed slice: its start time and the encoded `ByName` of each virtual host."""
 
 _encode = msgspec.msgpack.Encoder().encode

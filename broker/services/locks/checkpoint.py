@@ -11,7 +11,7 @@ strings:
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from operator import attrgetter
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -29,7 +29,7 @@ from broker.services.locks.lock import (
 from broker.services.locks.registry import LockRegistry
 from broker.wire.locks import Cycle, LockOutcome, Mode
 
-EndedState: TypeAlias = tuple[int, int, int, Cycle | None]
+EndedState = tuple[int, int, int, Cycle | None]
 """The checkpoint form of a finished lock request: (request, outcome, token, deadlock cycle)."""
 
 

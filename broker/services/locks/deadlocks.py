@@ -17,12 +17,12 @@ linear in the number of holds and waits reached.
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from broker.services.locks.lock import LockEntry, LockHold, Owner, Wait
 from broker.wire.locks import Cycle, CycleMember, Mode
 
-WaitsOf: TypeAlias = Mapping[Owner, Mapping[int, Wait]]
+type WaitsOf = Mapping[Owner, Mapping[int, Wait]]
 
 
 REPORTED_STEPS_MAX = 64

@@ -12,12 +12,11 @@ of these causes:
 """
 
 from collections.abc import Iterable
-from typing import TypeAlias
 
 from broker.wire.locks import DeadlockView, Party, WaitEdge, Waits
 from broker.wire.status import age_text, printable, process_text, timestamp_text
 
-Place: TypeAlias = tuple[int, int]  #: (session, agent)
+Place = tuple[int, int]  #: (session, agent)
 
 
 def party_text(party: Party) -> str:

@@ -5,15 +5,15 @@ A holder that was only cut off can thus find out that it had the lock to itself 
 
 from collections import OrderedDict
 from collections.abc import Iterable
-from typing import Final, TypeAlias
+from typing import Final
 
 from broker.services.locks.lock import LockEntry, LockHold
 
 LAPSES_MAX: Final = 10_000
 """Holds that a shard remembers. Beyond it, those of the oldest lock count as lost."""
 
-LockKey: TypeAlias = tuple[str, str, str]  #: (virtual host, domain, name)
-LapsesState: TypeAlias = list[tuple[LockKey, list[int]]]
+LockKey = tuple[str, str, str]  #: (virtual host, domain, name)
+LapsesState = list[tuple[LockKey, list[int]]]
 
 
 class Lapses:

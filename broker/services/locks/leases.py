@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
-from typing import Final, TypeAlias
+from typing import Final
 
 from broker.core.cluster.clock import AwakeClock
 from broker.core.cluster.cluster import SLEEP_MS_MAX, Cluster
@@ -67,7 +67,7 @@ Any other overdue leases expire in a later tick.
 SPARE: Final = 64
 """Number of stale entries, beyond one per lease, at which the timer heap is rebuilt."""
 
-Key: TypeAlias = tuple[int, int]
+Key = tuple[int, int]
 """The identifier of a lease: (session id, lease id)."""
 
 

@@ -10,16 +10,16 @@ such locks allocate no containers.
 from collections import OrderedDict
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from broker.core.structures.sorted_ids import SortedKeys
 from broker.services.locks.transitions import OwnerState
 from broker.wire.locks import Cycle, LockOutcome, Mode
 
-Owner: TypeAlias = tuple[int, int]
+Owner = tuple[int, int]
 """The owner of a hold or a wait: (session, agent). The agent identifies a caller in the session."""
 
-Ended: TypeAlias = tuple[LockOutcome, int, "Cycle | None"]
+type Ended = tuple[LockOutcome, int, "Cycle | None"]
 """The result of a lock request: (outcome, fencing token, deadlock cycle)."""
 
 

@@ -1,7 +1,5 @@
 """Executes lock commands: acquire, convert, release, cancel and break."""
 
-from typing import TypeAlias
-
 from broker.core.shard.contract import Refusal
 from broker.errors import Code
 from broker.services.locks.grants import LockGrants
@@ -23,7 +21,7 @@ DURATION_MS_MAX = 1 << 52
 """Maximum wait timeout or lock delay in ms. Longer values are clamped to avoid 64-bit overflow."""
 _MODES = {int(mode): mode for mode in Mode}
 
-Answer: TypeAlias = "tuple[int, int, int, Cycle | None]"
+type Answer = tuple[int, int, int, Cycle | None]
 
 
 def acquire(grants: LockGrants, command: LockAcquire) -> Answer | Refusal:

@@ -14,7 +14,6 @@ If all consumers have the same priority, there is only one rank.
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 import msgspec
 
@@ -25,7 +24,7 @@ from broker.wire.settings import QueueSettings
 COUNT_SHIFT = 4
 COUNT_MAX = (1 << 20) - 1  #: delivery counts are capped at this value
 
-Held: TypeAlias = dict[int, int]
+Held = dict[int, int]
 """Maps the id of each in-flight message to its delivery state, packed into one integer.
 
 The value is `since << SINCE_SHIFT | count << COUNT_SHIFT | priority`, where `since` is the index of

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
@@ -20,9 +20,9 @@ from broker.wire.commands import command_for, encode
 from broker.wire.peers import ReplyRecord
 from broker.wire.task_ends import KEPT_BYTES_MAX
 
-SelectionOperation: TypeAlias = p.RemoveMessages | p.WakeMessages | p.MoveMessages
-_TaskOperation: TypeAlias = p.FindTasks | p.RevokeTasks | p.DismissTasks
-MessageOperation: TypeAlias = SelectionOperation | p.Browse | _TaskOperation
+SelectionOperation = p.RemoveMessages | p.WakeMessages | p.MoveMessages
+_TaskOperation = p.FindTasks | p.RevokeTasks | p.DismissTasks
+MessageOperation = SelectionOperation | p.Browse | _TaskOperation
 
 KEYS_PER_QUESTION: Final = 4
 """Maximum number of task keys in one query to a shard.

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from heapq import nsmallest
 from itertools import islice
-from typing import Final, TypeAlias
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -25,7 +25,7 @@ COUNTED_COPIES_MAX: Final = 5_000
 does not stall the node. Each further ID counts as one call.
 """
 
-Cursor: TypeAlias = "tuple[int, ...] | None"
+type Cursor = tuple[int, ...] | None
 """The cursor at which the previous page ended, or None for the first page; see `browse`."""
 
 

@@ -9,12 +9,12 @@ leader change.
 
 from collections import deque
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 SLICE_MS: Final = 1000
 SLICES: Final = 5
 
-Row: TypeAlias = list[int]
+Row = list[int]
 """A queue's counts of published, delivered and acknowledged messages in one time slice.
 
 This is a mutable list because every message increments one of the counts.

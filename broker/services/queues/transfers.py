@@ -23,7 +23,7 @@ unroutable moved message returns to its queue.
 
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 from broker.core.cluster.cluster import Cluster
 from broker.core.metadata.topology import Topology
@@ -38,7 +38,7 @@ from broker.wire.commands import Enqueue, Transferred, encode
 from broker.wire.plans import Place
 from broker.wire.queues import Reason, Transfer
 
-Sends: TypeAlias = dict[Place, Enqueue]
+type Sends = dict[Place, Enqueue]
 
 
 class TransferRoutes:

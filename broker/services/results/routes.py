@@ -7,7 +7,7 @@ namespaces.
 
 from collections.abc import Sequence
 from hashlib import blake2b
-from typing import Any, Final, TypeAlias, get_args
+from typing import Any, Final, get_args
 
 import msgspec
 
@@ -24,7 +24,7 @@ from broker.wire.placement import shard_of
 from broker.wire.results import ResultOperation
 from broker.wire.task_ends import RESULT_KEY
 
-Lookup: TypeAlias = p.GetResults | p.WatchResults | p.UnwatchResults
+Lookup = p.GetResults | p.WatchResults | p.UnwatchResults
 
 GATHERED_BYTES: Final = 4 << 20
 """Maximum size of the values in one operation's response. At least one value is always returned."""

@@ -85,7 +85,7 @@ def publish_kept(message: Message, keeping: Keeping, shown: Mapping[str, Any]) -
     options = {"key": key, "dedup_id": f"{shard}.{message_id}.{key}", "dedup_ms": DEDUPLICATION_MS}
     try:
         _publish(message, keeping.queue, content, options)
-    except (ContentTooLarge, InvalidArgument):  # its headers were close to a limit
+    except ContentTooLarge, InvalidArgument:  # its headers were close to a limit
         _publish(message, keeping.queue, original, {**options, DEATHS: [death]})
     if keeping.is_lost:
         note_kept(message)

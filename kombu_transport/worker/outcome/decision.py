@@ -9,7 +9,7 @@ order of reads matter.
 
 from collections.abc import Generator
 from enum import Enum, auto
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from billiard.exceptions import WorkerLostError
 from celery import states
@@ -33,8 +33,7 @@ from kombu_transport.worker.outcome.facts import (
     TaskOutcome,
 )
 
-T = TypeVar("T")
-Decision: TypeAlias = Generator[Read, Any, T]
+type Decision[T] = Generator[Read, Any, T]
 
 SEE_RESULT: Final = "Its worker was lost before it reported the error: see the result."
 CHECKS_MIN: Final = 3

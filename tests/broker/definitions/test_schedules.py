@@ -1,7 +1,7 @@
 """Tests for the `schedules` section of definitions files."""
 
 import json
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from decimal import Decimal
 
 import pytest
@@ -79,7 +79,7 @@ def test_schedules_survive_export_and_import(tmp_path):
             stored = schedules(app)
             task = app.signature("shop.report", [1.0, Decimal("2.5"), []], queue="reports")
             stored.set("report", "0 7 * * *", task, timezone="Europe/Berlin", spread=300)
-            stored.set("once", datetime(2999, 1, 1, tzinfo=timezone.utc), "shop.launch")
+            stored.set("once", datetime(2999, 1, 1, tzinfo=UTC), "shop.launch")
             schedules(mail).set("report", 90, "mail.poll", overlap="allow")
             stored.pause("once")
             stored.pause("coded")
@@ -104,7 +104,7 @@ def test_schedules_survive_export_and_import(tmp_path):
             load(text.replace("2999-", "2020-").replace('"paused": true', '"paused": false'))
             assert (stored.get("once").paused, stored.get("once").next_run) == (False, None)
 
-            stored.set("once", datetime(2999, 1, 1, tzinfo=timezone.utc), "shop.launch")
+            stored.set("once", datetime(2999, 1, 1, tzinfo=UTC), "shop.launch")
             load(text.replace("2999-", "2020-").replace('"paused": true', '"paused": false'))
             assert (stored.get("once").paused, stored.get("once").next_run) == (False, None)
 

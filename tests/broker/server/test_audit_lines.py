@@ -3,7 +3,7 @@
 import json
 import logging
 from collections.abc import Callable, Iterator
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -12,7 +12,7 @@ from broker.server.audit_writer import FILE, FILE_RECORDS_MAX, MERGE_WINDOW_S, A
 from broker.server.log_format import configure_logging
 from broker.wire.access import AUDIT_ACTIONS_KEPT, AUDIT_REJECTIONS_KEPT, AuditRecord
 
-BEGAN = datetime(2030, 1, 1, 12, tzinfo=timezone.utc)
+BEGAN = datetime(2030, 1, 1, 12, tzinfo=UTC)
 
 
 class Time:

@@ -1,7 +1,7 @@
 """Tests for deriving a task's status from its messages, stored result and runs."""
 
 import time
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from itertools import permutations
 from zoneinfo import ZoneInfo
 
@@ -153,6 +153,6 @@ def test_result_from_other_backend_is_dated_by_date_done(date_done):
 def test_naive_date_done_is_not_read_as_a_future_time(zone):
     now = datetime(2026, 1, 1, 12, tzinfo=ZoneInfo(zone))
     with time_machine.travel(now, tick=False):
-        for stored in (now, now.astimezone(timezone.utc)):
+        for stored in (now, now.astimezone(UTC)):
             meta = {"status": "FAILURE", "date_done": stored.replace(tzinfo=None)}
             assert result_evidence(meta).sent_ms == now.timestamp() * 1000

@@ -25,7 +25,7 @@ PLAIN = st.recursive(
     | st.text(max_size=3)
     | st.binary(max_size=3)
     | st.just(msgspec.msgpack.Ext(5, b"x"))
-    | st.just(datetime.datetime(2020, 1, 1, tzinfo=datetime.timezone.utc)),
+    | st.just(datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)),
     lambda inner: (
         st.lists(inner, max_size=3)
         | st.dictionaries(st.text(max_size=2) | st.integers(0, 3), inner, max_size=3)

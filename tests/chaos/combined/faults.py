@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 from broker.client import Client
 from broker.config import Config
@@ -41,7 +40,6 @@ ALWAYS_REPORTED = STALLS, RESETS, OUTAGES, WIPES, FULL_DISKS, FULL_CLUSTERS = (
     "disks filled up",
     "all disks nearly full",
 )
-_T = TypeVar("_T")
 
 
 class DeployedWorkers(Workers):
@@ -193,7 +191,7 @@ class CombinedFaults(Faults):
 
         return self._expect(confirmed, what)[0]
 
-    def _expect(self, condition: Callable[[], _T], what: str) -> _T:
+    def _expect[T](self, condition: Callable[[], T], what: str) -> T:
         """Wait for what the cluster must do by itself. A timeout ends the fault as a violation."""
         try:
             return eventually(lambda: self._poll() or condition(), OUTAGE_S_MAX, what)

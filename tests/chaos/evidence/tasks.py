@@ -151,7 +151,7 @@ class Sender:
             try:
                 with app.connection_for_write(self._url) as connection:
                     self._send(app.amqp.Producer(connection))
-            except (KombuError, AMQPError, OSError):
+            except KombuError, AMQPError, OSError:
                 self.unconfirmed += 1
             except Exception as error:  # noqa: BLE001  the thread would die silently
                 self.violations.append(f"sending a task raised {error!r}")

@@ -6,11 +6,11 @@ increase, so a key holds each value for a single contiguous interval.
 """
 
 from enum import IntEnum
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from tests.chaos.histories.history import NEVER
 
-Value: TypeAlias = str | int | None
+Value = str | int | None
 """The value of a key, or None if it has none."""
 WRONG: Final = "no such state"
 

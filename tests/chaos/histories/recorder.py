@@ -8,7 +8,7 @@ the same response as before.
 """
 
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 from broker.protocol import (
     AcquireLock,
@@ -53,7 +53,7 @@ _OnLocks = (
     CancelLock,
     AskLocks,
 )
-OnLocks: TypeAlias = (
+OnLocks = (
     OpenLease
     | CloseLease
     | RenewLeases

@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -91,8 +91,8 @@ class Loss(NamedTuple):
     message_id: str = ""  #: in the queue that it was lost from
 
 
-Event: TypeAlias = Run | Decision | Finish | Publish | Fault | Request
-State: TypeAlias = tuple[str, Any]
+Event = Run | Decision | Finish | Publish | Fault | Request
+State = tuple[str, Any]
 """A task's stored state and result."""
 
 

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from enum import Enum
-from typing import TypeAlias
 
 from msgspec import Struct
 
@@ -94,7 +93,7 @@ class Chord(Struct, frozen=True, tag=True):
     body: Node
 
 
-Node: TypeAlias = Step | Chain | Group | Chord
+Node = Step | Chain | Group | Chord
 
 
 class Workflow(Struct, frozen=True):

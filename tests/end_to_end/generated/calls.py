@@ -4,7 +4,6 @@ The test also type-checks this file with mypy.
 """
 
 import sys
-from typing import TypeVar
 
 from raft_mq_client import Client
 from raft_mq_client.api.audit import list_audit_records
@@ -44,12 +43,11 @@ from raft_mq_client.models import (
     Taking,
 )
 
-T = TypeVar("T")
 HOST, SHOP, DEAD = "/", "shop", "later"
 client = Client(base_url=sys.argv[1])
 
 
-def good(answer: T | ErrorView | None) -> T:
+def good[T](answer: T | ErrorView | None) -> T:
     """Assert that a response is not an error, and return it."""
     assert answer is not None and not isinstance(answer, ErrorView), answer
     return answer

@@ -1,6 +1,6 @@
 """Tests of the scheduler across both daylight saving transitions in four time zones."""
 
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -98,6 +98,6 @@ def test_catch_up_window_uses_elapsed_time_across_daylight_saving_change(
         queued = beat.queued()
     for name in schedules:
         due = [datetime.fromisoformat(each["beat_due"]) for each in queued if each["task"] == name]
-        assert [each.astimezone(timezone.utc) - change for each in due] == [
+        assert [each.astimezone(UTC) - change for each in due] == [
             number * MINUTE for number in (-10, 0, 10)
         ]

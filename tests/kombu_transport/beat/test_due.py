@@ -1,6 +1,6 @@
 """Tests that due times are deterministic, and of catching up on missed runs."""
 
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from kombu_transport.beat.due import due_after, from_us, next_due, to_us
 
-UTC = timezone.utc
+UTC = UTC
 START = datetime(2027, 3, 1, 12, 0, 7, 123456, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)
 app = Celery("due", set_as_current=False)

@@ -2,7 +2,7 @@
 
 import subprocess
 import sys
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -20,7 +20,7 @@ from kombu_transport.beat.queue import DueQueue
 from tests.kombu_transport.beat.simulated_beat import SimulatedBeat
 from tests.support.cluster import Cluster, python_environment
 
-START = datetime(2020, 1, 6, 12, tzinfo=timezone.utc)
+START = datetime(2020, 1, 6, 12, tzinfo=UTC)
 
 
 def at(*seconds: int) -> list[datetime]:

@@ -7,7 +7,7 @@ import uuid
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -134,7 +134,7 @@ def test_restart_catches_up_only_within_catch_up_window(triple: Cluster, tmp_pat
     def poll() -> set[datetime]:
         times = set(fired(tmp_path))
         for due in times:
-            seen_at.setdefault(due, datetime.now(timezone.utc))
+            seen_at.setdefault(due, datetime.now(UTC))
         return times
 
     with running_schedulers(triple, tmp_path, 1, catch_up=catch_up.total_seconds()) as ([beat], _):

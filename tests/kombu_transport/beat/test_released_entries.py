@@ -3,7 +3,7 @@
 import json
 import subprocess
 import sys
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -14,7 +14,7 @@ from tests.upgrade.earlier import NoHistory, check_out
 
 pytestmark = pytest.mark.slow
 
-MONDAY = datetime(2029, 1, 8, tzinfo=timezone.utc)
+MONDAY = datetime(2029, 1, 8, tzinfo=UTC)
 # Each expression has the hours after `MONDAY` at which it is due during that week.
 MISREAD = {
     "0 9 * * MON#1": [9],

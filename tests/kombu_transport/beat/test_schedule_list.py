@@ -3,7 +3,7 @@
 import json
 import time
 from collections.abc import Callable, Iterator
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -146,7 +146,7 @@ def test_list_handles_takeover_by_older_scheduler_version(
 
 
 def test_eta_tasks_from_all_queues_are_listed_soonest_first(url: str, client: Client) -> None:
-    soon = datetime.now(timezone.utc).replace(microsecond=0) + timedelta(hours=1)
+    soon = datetime.now(UTC).replace(microsecond=0) + timedelta(hours=1)
     with Celery("shop", broker=url, set_as_current=False) as app:
         for number in reversed(range(30)):
             eta, queue = soon + timedelta(seconds=number), "a" if number < 8 else f"q{number % 3}"

@@ -5,7 +5,7 @@ import time
 import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
 
@@ -177,7 +177,7 @@ def test_sending_an_entry_does_not_make_it_differ(app, start, clock) -> None:
 
 def test_values_that_differ_between_processes_are_not_a_conflict(start, clock) -> None:
     def entry() -> dict[str, Any]:
-        return {"args": [datetime.now(timezone.utc), BeatLazyFunc(time.time), object()]}
+        return {"args": [datetime.now(UTC), BeatLazyFunc(time.time), object()]}
 
     _, standby = start(nightly=entry()), start(nightly=entry())
     clock.now = 3600
@@ -329,7 +329,7 @@ def test_cron_starting_deadline_skips_late_runs(app: Celery, single: Cluster) ->
         "often": {"task": "often", "schedule": 0.05},
     }
     app.conf.beat_cron_starting_deadline = 1
-    past = datetime.now(timezone.utc) - timedelta(hours=5)
+    past = datetime.now(UTC) - timedelta(hours=5)
     with Client(single.url) as client:
         records = Records(str(app.main))
         records.save(client, "hourly", EntryRecord(int(past.timestamp() * 1e6), 7))

@@ -2,7 +2,7 @@
 
 import itertools
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 
 import pytest
@@ -23,7 +23,7 @@ from kombu_transport.beat.due import to_us
 from kombu_transport.beat.validation import PERIOD_MAX_S, build_entry
 from tests.kombu_transport.beat.simulated_beat import SimulatedBeat
 
-START = datetime(2027, 3, 1, 5, 0, tzinfo=timezone.utc)
+START = datetime(2027, 3, 1, 5, 0, tzinfo=UTC)
 
 
 @pytest.fixture

@@ -1,7 +1,7 @@
 """Tests of schedule entries that are set at run time, with a real scheduler and node."""
 
 import gc
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
@@ -24,7 +24,7 @@ from kombu_transport.envelope import DEDUPLICATION_WINDOW
 from tests.kombu_transport.beat.simulated_beat import SimulatedBeat
 from tests.support.cluster import Cluster, eventually
 
-START = datetime(2027, 3, 1, 5, 0, tzinfo=timezone.utc)
+START = datetime(2027, 3, 1, 5, 0, tzinfo=UTC)
 SECOND, MINUTE, HOUR, DAY = (timedelta(seconds=each) for each in (1, 60, 3600, 86_400))
 
 

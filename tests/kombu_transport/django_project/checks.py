@@ -4,7 +4,7 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -157,7 +157,7 @@ def test_async_api_runs_async_task(worker: None) -> None:
 
 
 def test_run_after_delays_task(worker: None) -> None:
-    due = datetime.now(timezone.utc) + timedelta(seconds=1)
+    due = datetime.now(UTC) + timedelta(seconds=1)
     result = ended(jobs.add.using(run_after=due).enqueue(1, 1))
     assert due <= result.started_at
     assert result.task.run_after == due
@@ -272,7 +272,7 @@ def test_task_record_is_kept_beyond_result_expires_while_task_is_unfinished(
     finished = [jobs.add.enqueue(1, 1), jobs.order.enqueue("tea")]
     eventually(lambda: all(map(has_expired, finished)), SOON_S, "finished tasks expire")
     monkeypatch.setattr(task_records, "UNFINISHED_S", 0.0)
-    later = jobs.add.using(run_after=datetime.now(timezone.utc) + timedelta(days=400)).enqueue(1, 1)
+    later = jobs.add.using(run_after=datetime.now(UTC) + timedelta(days=400)).enqueue(1, 1)
     abandoned = jobs.add.using(queue_name="mail").enqueue(1, 1)
     eventually(lambda: has_expired(abandoned), SOON_S, "a task that never runs expires")
     for result in (backlog, later):

@@ -1,7 +1,7 @@
 """Checks of Django tasks that are enqueued in an outbox block, with a real node and worker."""
 
 import time
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 import django
 import pytest
@@ -70,7 +70,7 @@ def test_result_is_found_before_its_record_is_stored(cluster, monkeypatch):
 
 
 def test_enqueue_succeeds_during_outage(cluster):
-    tomorrow = datetime.now(timezone.utc) + timedelta(days=1)
+    tomorrow = datetime.now(UTC) + timedelta(days=1)
     cluster.pause("n1")
     with transaction.atomic(), outbox():
         started = time.monotonic()

@@ -5,7 +5,7 @@ import sqlite3
 import subprocess
 import sys
 from contextlib import closing
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from importlib.util import find_spec
 
 import pytest
@@ -21,7 +21,7 @@ pytestmark = [
 ]
 
 PROJECT = "tests.kombu_transport.django_support.django_beat_project"
-START = datetime(2100, 1, 4, 5, 0, tzinfo=timezone.utc)
+START = datetime(2100, 1, 4, 5, 0, tzinfo=UTC)
 
 
 def at(minutes):

@@ -9,7 +9,7 @@ import json
 import os
 import signal
 import time
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 
 from celery import Celery, signals
@@ -107,7 +107,7 @@ def errback(request, error, traceback, journal: str) -> None:
 def intervene_while_prefetched(request, **_: object) -> None:
     """Expire or revoke a task after it is prefetched and before it starts, without a race."""
     if request.args[-1:] == ["expired_prefetched"]:
-        time.sleep(max(0, (request.expires - datetime.now(timezone.utc)).total_seconds()) + 0.01)
+        time.sleep(max(0, (request.expires - datetime.now(UTC)).total_seconds()) + 0.01)
     elif request.args[-1:] == ["revoked_prefetched"]:
         app.control.revoke(request.id)
         worker_state.revoked.add(request.id)  # as the control message would, but without a race

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import os
-import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, TypeVar, get_type_hints
 
@@ -13,6 +12,7 @@ from celery.worker.request import Request
 from pydantic import BaseModel
 
 import raftmq
+from tests.kombu_transport.modern import lazy_annotations as lazy
 from tests.support.celery_app import URL
 
 if TYPE_CHECKING:
@@ -130,18 +130,15 @@ RUN_METHODS = {  # the `run` of a task class, the arguments of a call, and its v
 DECORATED = {"string annotations": bound_total}
 """Bound functions for each of RaftMQ's decorators, all of which sum their `numbers`."""
 
-if sys.version_info >= (3, 14):
-    from tests.kombu_transport.modern import lazy_annotations as lazy
-
-    TASKS |= {
-        "lazy annotations": (lazy.total, {}, [[1, 5]], 6),
-        "lazy and retried": (lazy.bound_total, TASKS["bound and retried"][1], [[1, 5]], 6),
-        "lazy callable object": (lazy.Total(), {"typing": False}, [[1, 5]], 6),
-        "lazy partial": (named_partial(lazy.bound_total, None), {}, [[1, 5]], 6),
-        "type parameters": (lazy.first, {}, [[6, 1]], 6),
-    }
-    RUN_METHODS["lazy and cached"] = functools.cache(lazy.count), ["abcdef"], 6
-    DECORATED["lazy annotations"] = lazy.bound_total
+TASKS |= {
+    "lazy annotations": (lazy.total, {}, [[1, 5]], 6),
+    "lazy and retried": (lazy.bound_total, TASKS["bound and retried"][1], [[1, 5]], 6),
+    "lazy callable object": (lazy.Total(), {"typing": False}, [[1, 5]], 6),
+    "lazy partial": (named_partial(lazy.bound_total, None), {}, [[1, 5]], 6),
+    "type parameters": (lazy.first, {}, [[6, 1]], 6),
+}
+RUN_METHODS["lazy and cached"] = functools.cache(lazy.count), ["abcdef"], 6
+DECORATED["lazy annotations"] = lazy.bound_total
 
 CALLS = {name: row[-2:] for name, row in (TASKS | RUN_METHODS).items()}
 CALLS[OnlyCall.name] = [2], 6

@@ -7,7 +7,7 @@ duration or the requests to wait for.
 
 from collections.abc import Generator, Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from broker.client.cache.copies import CachedData, CacheRequest, CacheSettings
 from broker.client.cache.plans import CachePlans
@@ -29,7 +29,7 @@ class Work(NamedTuple):
     patience_ms: float
 
 
-CallerSteps: TypeAlias = "Generator[float | Work, None, Any]"
+type CallerSteps = Generator[float | Work, None, Any]
 
 
 class Caller:

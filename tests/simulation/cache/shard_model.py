@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from broker.core.shard.machine import ShardMachine
 from broker.services.cache.machine import CacheMachine
@@ -11,7 +10,7 @@ from broker.wire.effects import Effect
 from raftlog.messages import Entry
 from tests.simulation.shard_model import ShardModel
 
-Applied: TypeAlias = Callable[[int, Entry, Sequence[AnyCommand], ShardMachine], None]
+Applied = Callable[[int, Entry, Sequence[AnyCommand], ShardMachine], None]
 
 
 @dataclass

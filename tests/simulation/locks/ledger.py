@@ -16,7 +16,6 @@ be explained by the entry's commands and time alone. The invariants are:
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from broker.core.shard.machine import ShardMachine
 from broker.services.locks.lock import DeadlockRecord, Domain, LockEntry
@@ -41,9 +40,9 @@ from tests.simulation.locks.waits import Owner, owner_of, stuck
 from tests.simulation.violation import Violation
 
 VHOST = "/"
-Place: TypeAlias = tuple[str, str]
+Place = tuple[str, str]
 """Lock identifier: (domain, name)."""
-EndsLease: TypeAlias = Callable[[int, int], None]
+EndsLease = Callable[[int, int], None]
 """Callback (session, lease), called when the lease's expiry is first applied on any node."""
 
 

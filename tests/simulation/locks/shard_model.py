@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from broker.wire.commands import AnyCommand
 from broker.wire.effects import Effect
@@ -11,7 +10,7 @@ from tests.simulation.locks.ledger import LockChecker
 from tests.simulation.locks.plan import Lock
 from tests.simulation.shard_model import ShardModel
 
-EndsLease: TypeAlias = Callable[[int, int, int, int], None]
+EndsLease = Callable[[int, int, int, int], None]
 """Callback (shard, term, session, lease) for a lease expiry that was proposed in that term."""
 
 

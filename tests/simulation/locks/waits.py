@@ -5,11 +5,10 @@ that remain once no more can proceed are stuck permanently.
 """
 
 from collections.abc import Iterable
-from typing import TypeAlias
 
 from broker.wire.locks import LockHolder, LockView, LockWaiter
 
-Owner: TypeAlias = tuple[int, int]
+Owner = tuple[int, int]
 """Lock owner: (session, agent)."""
 
 

@@ -11,7 +11,7 @@ that is suspended between the check and the write.
 
 from collections.abc import Generator
 from random import Random
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from broker.client.locks.calls import Acquire, Convert, HeldLock, LockCall, LockSpec, Release
 from broker.wire.locks import Mode
@@ -20,7 +20,7 @@ from tests.simulation.locks.plan import Lock, Plan
 if TYPE_CHECKING:
     from tests.simulation.locks.client import LockClient
 
-OwnerSteps: TypeAlias = "Generator[float | LockCall, None, None]"
+type OwnerSteps = Generator[float | LockCall]
 DEPTH_MAX = 3
 WRITE_MS = 30.0
 """Maximum delay between reading and writing the register."""

@@ -1,7 +1,7 @@
 """Reads the state of every message from a shard's state machine."""
 
 from enum import Enum
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from broker.core.shard.machine import ShardMachine
 from broker.services.queues.consumers import delivery_count_of
@@ -10,7 +10,7 @@ from broker.services.queues.machine import QueueMachine
 from broker.services.queues.waiting import SINCE_SHIFT
 from broker.wire.queues import Transfer
 
-Place: TypeAlias = tuple[int, int]
+Place = tuple[int, int]
 """Location of a message: (queue, message ID)."""
 
 

@@ -2,7 +2,7 @@
 
 import json
 import time
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from broker.actions.tasks.schedule.reader import ScheduleReader
@@ -23,7 +23,7 @@ from broker.health.text import list_text
 from broker.wire.status import excerpt
 
 NEXT_RUNS: Final = 3
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Target:

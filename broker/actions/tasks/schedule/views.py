@@ -1,6 +1,6 @@
 """Response types for periodic tasks and tasks with an ETA. Times are Unix milliseconds."""
 
-from enum import Enum
+from enum import StrEnum
 
 import msgspec
 
@@ -22,7 +22,7 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
     is_absent: bool = False  #: no scheduler of any kind has run in the last 5 minutes
 
 
-class RunState(str, Enum):
+class RunState(StrEnum):
     """The outcome of an entry's task together with all of its descendants."""
 
     FINISHED = "finished"  #: none is queued, and none has a failure that still needs a retry

@@ -6,7 +6,7 @@ zone.
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -17,7 +17,7 @@ from broker.actions.tasks.workflow_model.graph import ends_chain
 from broker.wire.status import age_text, duration_text
 from broker.wire.task_ends import truncate_text
 
-StallReason: TypeAlias = Callable[[str], str]
+type StallReason = Callable[[str], str]
 """A function that returns why a named queue is not delivering, or "" if it is."""
 
 NO_CONSUMER: Final = "has no consumer"

@@ -13,7 +13,7 @@ a task that calls `replace` passes its ID on to a different step.
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -38,8 +38,6 @@ LAYOUTS_MAX: Final = 200
 """Maximum number of messages whose links are laid out. The others contribute their followers."""
 _BLOCKING: Final = frozenset((*STOPPING, NOT_RUN))
 _PENDING: Final = frozenset((*ACTIVE, views.NOT_SENT))
-
-T = TypeVar("T", bound=Hashable)
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -78,7 +76,7 @@ class Node:
         return self.line is not None and not is_failed_body(self.line.sent_ms, self.line.error)
 
 
-def dependency_order(items: Iterable[T], needs: Callable[[T], Iterable[T]]) -> list[T]:
+def dependency_order[T: Hashable](items: Iterable[T], needs: Callable[[T], Iterable[T]]) -> list[T]:
     """Sort items so that each follows those that it needs. Cycles, from reused IDs, are cut."""
     ordered: list[T] = []
     seen: set[T] = set()

@@ -9,11 +9,11 @@ from collections.abc import Mapping
 from hashlib import blake2b
 from heapq import nlargest
 from struct import Struct
-from typing import Final, TypeAlias
+from typing import Final
 
 from broker.wire.queue_history import QueueTable
 
-Row: TypeAlias = tuple[int, ...]
+Row = tuple[int, ...]
 """The fields of a `QueueRow`. A plain tuple is several times faster to create."""
 
 _ROW: Final = Struct("<q7I")

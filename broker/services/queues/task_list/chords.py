@@ -69,7 +69,7 @@ def scan_chords(cluster: Cluster, view: View, question: ChordsQuestion) -> Scann
 def _groups_of(payload: bytes) -> Iterator[str]:
     try:
         content = _decode(payload)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, TypeError, OverflowError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError, TypeError, OverflowError:
         return
     yield from content.properties.chords or map(bytes.decode, _GROUP_ID.findall(payload))
     if isinstance(content.headers.group, str):

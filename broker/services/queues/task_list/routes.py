@@ -2,7 +2,7 @@
 
 from heapq import merge
 from itertools import islice
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -15,7 +15,7 @@ from broker.wire.features import Release
 from broker.wire.live_tasks import CURSOR_WIDTH, ScannedTasks, ScanStep, ScanTasks, Stage
 from broker.wire.task_ends import MESSAGE_MAX, NAME_MAX
 
-Cursors: TypeAlias = "dict[int, tuple[int, int, int] | None]"
+type Cursors = dict[int, tuple[int, int, int] | None]
 """The position of each unfinished shard, or None to start at the beginning."""
 
 _START: Final = (0, 0, 0)

@@ -4,7 +4,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from broker.core.structures.due_times import DueTimes
 from broker.core.structures.sorted_ids import SortedIds
@@ -14,7 +14,7 @@ from broker.services.queues.queue import Queue
 from broker.services.queues.set_aside.waits import ASIDE_MS
 from broker.wire.unique import HELD_MS
 
-Pair: TypeAlias = tuple[int, int]
+Pair = tuple[int, int]
 """A message's sort position: its due time if it is delayed, otherwise 0, and its id."""
 
 BATCH_MAX: Final = 256

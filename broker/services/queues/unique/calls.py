@@ -10,7 +10,6 @@ Most copies have a single call, so those are stored in packed arrays, at 80 byte
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 import msgspec
 
@@ -18,7 +17,7 @@ from broker.core.shard.incremental_encoding import defer_pairs, defer_sorted
 from broker.core.structures.sorted_ids import SortedPairs
 from broker.services.queues.task_ids import TaskIds
 
-Calls: TypeAlias = dict[int, str]
+Calls = dict[int, str]
 """The task IDs of a copy's calls by message ID, from the oldest call to the newest."""
 
 

@@ -69,8 +69,7 @@ TYPED = [
     [Line("tea", Decimal("4.20"))],
     mark_safe("<b>"),
 ]
-if sys.version_info >= (3, 15):
-    TYPED.append(frozendict(a=(1,)))  # noqa: F821
+TYPED.append(frozendict(a=(1,)))
 ONLY_MSGPACK = [{(1, 2): b"a", frozenset({3}): 4}, {1: "a"}, b"a", (math.nan,)]
 
 

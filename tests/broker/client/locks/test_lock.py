@@ -96,9 +96,8 @@ def test_lock_loss_does_not_mask_exception_from_block(town: SimulatedLockClients
     with pytest.raises(KeyError) as caught, make(town):  # noqa: PT012 - as above
         town.break_("a")
         raise KeyError("mine")
-    if sys.version_info >= (3, 11):
-        (note,) = caught.value.__notes__
-        assert "an operator released it" in note
+    (note,) = caught.value.__notes__
+    assert "an operator released it" in note
 
 
 def test_lock_objects_with_same_owner_share_one_hold(town: SimulatedLockClients) -> None:
@@ -312,7 +311,7 @@ def test_interrupted_acquire_leaks_nothing(late: bool, with_others: bool) -> Non
         try:
             with interrupt:
                 lock.acquire(wait=1)
-        except (KeyboardInterrupt, LockTimeout):
+        except KeyboardInterrupt, LockTimeout:
             pass
         else:
             lock.release()

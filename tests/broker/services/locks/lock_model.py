@@ -11,7 +11,7 @@ victim of each deadlock.
 
 from copy import copy
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 from broker.wire import commands as c
 from broker.wire import effects as e
@@ -20,7 +20,7 @@ S, X, P = 0, 1, 2
 GRANTED, WAITING, BUSY, TIMEOUT, DEADLOCK, CANCELLED, LOST, BROKEN, UNKNOWN = range(9)
 REMEMBERED = 64
 
-Owner: TypeAlias = tuple[int, int]
+Owner = tuple[int, int]
 
 
 @dataclass

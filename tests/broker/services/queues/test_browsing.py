@@ -1,6 +1,6 @@
 """Tests for browsing messages: ordering, paging, size limits and arbitrary content."""
 
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
@@ -229,7 +229,7 @@ def test_arbitrary_message_content_is_shown_as_plain_data() -> None:
     shop = BrowsingCluster()
     odd = {
         "bytes": b"\xff\x00x",
-        "time": datetime(2030, 1, 2, tzinfo=timezone.utc),
+        "time": datetime(2030, 1, 2, tzinfo=UTC),
         "deep": DEEP,
         "long": "l" * 100_000,
         "many": list(range(5000)),

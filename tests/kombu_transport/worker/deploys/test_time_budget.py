@@ -1,6 +1,6 @@
 """Tests of which time limits make a resumable task yield."""
 
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from celery import Celery, Task
@@ -33,7 +33,7 @@ def yields(settings=(), task=(), call=(), of_pool=(LIMIT, None)):
 
 
 def in_seconds(seconds):
-    return datetime.now(timezone.utc) + timedelta(seconds=seconds)
+    return datetime.now(UTC) + timedelta(seconds=seconds)
 
 
 def test_task_yields_before_limit_of_application_or_worker():

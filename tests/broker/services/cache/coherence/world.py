@@ -6,7 +6,7 @@ covers loss, delay, duplication and reordering.
 """
 
 from enum import IntEnum
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from broker.wire.cache import CacheLease, Copy, KeyState
 
@@ -15,8 +15,6 @@ NONE = -1
 """Marker for a value that is unknown or unchanged."""
 NEVER = 1 << 30
 """A log index greater than any real one."""
-
-T = TypeVar("T")
 
 
 class Violation(Exception):
@@ -184,6 +182,6 @@ class World(NamedTuple):
         return self._replace(calls=put(self.calls, place, self.calls[place]._replace(**fields)))
 
 
-def put(items: tuple[T, ...], place: int, item: T) -> tuple[T, ...]:
+def put[T](items: tuple[T, ...], place: int, item: T) -> tuple[T, ...]:
     """Return `items` with the element at index `place` replaced by `item`."""
     return (*items[:place], item, *items[place + 1 :])

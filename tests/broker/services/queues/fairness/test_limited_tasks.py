@@ -1,6 +1,6 @@
 """Tests that a Celery task counts toward concurrency and rate limits only if it does work."""
 
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 import pytest
 from celery import Celery
@@ -17,7 +17,7 @@ LEAD_MS = 5000
 
 
 def iso(unix_ms: int) -> str:
-    return datetime.fromtimestamp(unix_ms / 1000, timezone.utc).isoformat()
+    return datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat()
 
 
 def test_cases_cover_every_limit() -> None:
