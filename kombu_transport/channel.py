@@ -22,6 +22,7 @@ from amqp.exceptions import ChannelError, ConsumerCancelled, NotFound, ResourceL
 from amqp.protocol import queue_declare_ok_t
 from kombu.exceptions import OperationalError
 from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
+lazy from celery import current_app
 
 from broker.client import Client, Consumer, Delivery, Outcome
 from broker.client.queues.start_marks import StartMark
@@ -217,8 +218,6 @@ class Channel(StdChannel):
     ) -> None:
         """Publish a message as part of a call that deduplicates its retries."""
         if call is None:  # a Kombu producer in a `publish_together` block
-            from celery import current_app
-
             call = TaskCall(current_app, {})
         call.target = call.target or sent.routing_key
         call.use(connection := self._require_connection())

@@ -15,6 +15,11 @@ from kombu_transport.publishing.celery_wrappers import FIRST_APP_PATCHES
 from kombu_transport.publishing.sending import IS_BEAT
 from kombu_transport.runtime.safe_settings import SETTINGS_PATCHES
 from kombu_transport.runtime.which_broker import has_raftmq_transport
+lazy from broker.errors import ConfigError
+lazy from kombu_transport.beat.presence import start_presence
+lazy from kombu_transport.runtime.client import address_of_app
+lazy from kombu_transport.worker.cancellation import has_revoked_request
+lazy from kombu_transport.worker.startup import add_bootsteps, prepare_pool_process
 
 
 @cache
@@ -30,30 +35,20 @@ def install_hooks() -> None:
 
 def _is_cancelled(task: Any) -> bool:
     """Return whether the task's current run was revoked. See `raftmq.is_cancelled`."""
-    from kombu_transport.worker.cancellation import has_revoked_request
-
     return has_revoked_request(task)
 
 
 def _on_worker_init(sender: Any, **_: Any) -> None:
-    from kombu_transport.worker.startup import add_bootsteps
-
     add_bootsteps(sender)
 
 
 def _on_pool_process_init(**_: Any) -> None:
-    from kombu_transport.worker.startup import prepare_pool_process
-
     prepare_pool_process()
 
 
 def _on_beat_init(sender: Any = None, **_: Any) -> None:
     IS_BEAT.set(True)
     if sender is not None and has_raftmq_transport(sender.app.connection_for_write()):
-        from broker.errors import ConfigError
-        from kombu_transport.beat.presence import start_presence
-        from kombu_transport.runtime.client import address_of_app
-
         try:
             address_of_app(sender.app)
         except ConfigError as error:  # Celery would log it and continue

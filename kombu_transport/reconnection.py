@@ -15,6 +15,8 @@ from math import inf
 from typing import Any, Final
 
 from kombu_transport.runtime.shutdown import is_stopping
+lazy from broker.client.session.proven_logins import current_rejection
+lazy from broker.client.session.waiting import TIME_LEFT
 
 logger = logging.getLogger(__name__)
 
@@ -71,8 +73,6 @@ def wait_until_stopping(began: float, timeout: float) -> float:
 @contextmanager
 def waiting_until_stopping(timeout: float) -> Iterator[None]:
     """Apply `wait_until_stopping` to the requests in the block."""
-    from broker.client.session.waiting import TIME_LEFT  # lazy: any worker loads this module
-
     token = TIME_LEFT.set(partial(wait_until_stopping, time.monotonic(), timeout))
     try:
         yield
@@ -88,8 +88,6 @@ def log_recovery() -> None:
 
 
 def warn_of_outage() -> None:
-    from broker.client.session.proven_logins import current_rejection  # lazy, as above
-
     now, rejection = time.monotonic(), current_rejection()
     is_news = rejection and not Reconnection.warned_of_login
     if now - Reconnection.warned_at < WARN_INTERVAL_S and not is_news:

@@ -18,6 +18,9 @@ from importlib.metadata import entry_points
 
 from kombu_transport.install import install_for_apps, install_with_first_app
 from kombu_transport.name_collision import collision_message
+lazy from broker.errors import ConfigError
+lazy from kombu_transport.blocked_transport import BlockedTransport
+lazy from kombu_transport.plugin import raftmq
 
 SCHEME = "raftmq"
 SCHEMES = (SCHEME, "raftmqs")
@@ -71,8 +74,6 @@ def _transport() -> str | type:
     if message is None:
         return TRANSPORT
 
-    from kombu_transport.blocked_transport import BlockedTransport
-
     BlockedTransport.error = message
     return BlockedTransport
 
@@ -82,8 +83,6 @@ def _reject_http_url() -> str:
     problem = "http:// is not a broker URL scheme"
     if collision_message() is not None:
         raise ValueError(problem)
-
-    from broker.errors import ConfigError
 
     raise ConfigError(
         f"{problem}. For RaftMQ, use raftmq://HOST//, or raftmqs://HOST// "
@@ -106,6 +105,4 @@ def _register_with_celery() -> None:
         BACKEND_ALIASES.setdefault(scheme, BACKEND)
     program = sys.modules.get("celery.bin.celery")
     if program is not None:
-        from kombu_transport.plugin import raftmq
-
         program.celery.add_command(raftmq)

@@ -35,6 +35,7 @@ from kombu_transport.runtime.link import masked_url
 from kombu_transport.runtime.shutdown import abort_if_shutting_down
 from kombu_transport.runtime.which_broker import RaftMQTransport
 from kombu_transport.transport_patches import POOL_PATCHES, TRANSPORT_PATCHES
+lazy from kombu_transport.contrib.flower import FLOWER_PATCHES
 
 if "celery.app.backends" in sys.modules:
     # If the entry points are missing or outdated, `kombu_transport.register` must register the
@@ -115,8 +116,6 @@ class Transport(base.Transport, RaftMQTransport):
         install_for_apps()
         install(TRANSPORT_PATCHES)
         if "flower.utils.broker" in sys.modules:
-            from kombu_transport.contrib.flower import FLOWER_PATCHES
-
             install(FLOWER_PATCHES)
 
     def driver_version(self) -> str:

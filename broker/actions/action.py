@@ -19,15 +19,13 @@ Operations that a node performs without a client session are `NodeAction`s (see 
 
 from collections.abc import Iterable, Mapping
 from inspect import getdoc
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, NamedTuple
+from typing import Annotated, Any, ClassVar, NamedTuple
 
 import msgspec
 from msgspec import Meta
 
 from broker.wire.access import Role
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 Arguments = Annotated[
     dict[str, Any],

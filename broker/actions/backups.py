@@ -1,6 +1,6 @@
 """Actions that change the cluster's record of backups."""
 
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 from msgspec import Meta
 
@@ -8,9 +8,7 @@ from broker.actions.action import Action, DoneView, Report
 from broker.errors import ConfigError
 from broker.wire import backups as wire
 from broker.wire.access import Role
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 
 class RecordBackup(Action):

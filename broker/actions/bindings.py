@@ -1,6 +1,6 @@
 """Actions that create and remove bindings."""
 
-from typing import TYPE_CHECKING, Annotated, ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 import msgspec
 from msgspec import Meta
@@ -9,9 +9,7 @@ from broker.actions.action import Action, Arguments, CheckedView, Report
 from broker.errors import RaftMQError
 from broker.wire.access import Role
 from broker.wire.status import BindingStatus
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 RoutingKey = Annotated[str, Meta(description="The routing key or pattern of the binding.")]
 Source = Annotated[str, Meta(description="The source exchange.")]

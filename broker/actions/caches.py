@@ -1,6 +1,6 @@
 """Actions that inspect caches, delete keys and flush caches."""
 
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -14,9 +14,7 @@ from broker.tables import table
 from broker.wire.access import Role
 from broker.wire.cache import CachedView, CacheView, deletion_error
 from broker.wire.status import printable
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 CACHE: Final = "/caches/{vhost}/{cache}"
 CacheName = Annotated[

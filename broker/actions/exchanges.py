@@ -1,6 +1,6 @@
 """Actions that list, create and delete exchanges."""
 
-from typing import TYPE_CHECKING, Annotated, Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -18,9 +18,7 @@ from broker.core.metadata.routing import PREDECLARED
 from broker.tables import Columns, format_item_table, kind_text, pairs
 from broker.wire.access import Role
 from broker.wire.status import ExchangeStatus
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 EXCHANGE: Final = "/exchanges/{vhost}/{name}"
 EXCHANGES: Final[Columns] = {

@@ -1,7 +1,7 @@
 """The action that purges the waiting messages of one fairness key."""
 
 import time
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -14,9 +14,8 @@ from broker.errors import ConfigError
 from broker.wire.access import Role
 from broker.wire.keys import PurgeCursor, key_error
 from broker.wire.status import count_text
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
+lazy from broker.client.queues.removals import RemovalCheck, unfinalized_lines
 
 REQUEST_S: Final = 1.0
 """Time in seconds after which an HTTP request stops and returns a cursor."""
@@ -67,8 +66,6 @@ class PurgeKey(Action):
             raise ConfigError(f"key {fault}")
 
     def _purge(self, client: Client, *, dry_run: bool, within: float | None) -> KeyPurgeView:
-        from broker.client.queues.removals import RemovalCheck
-
         check = None if dry_run else RemovalCheck(client)
         total, started = KeyPurgeView(dry_run=dry_run), time.monotonic()
         for step in client.purge_key_steps(self.name, self.key, after=self.after, dry_run=dry_run):
@@ -98,8 +95,6 @@ class PurgeKey(Action):
         return self._purge(client, dry_run=False, within=None)
 
     def report(self, client: Client, answer: KeyPurgeView) -> Report:
-        from broker.client.queues.removals import unfinalized_lines
-
         lines = f"removed {self._amounts_text(answer)}", *unfinalized_lines(answer.unfinalized)
         return Report("\n".join(lines), msgspec.to_builtins(answer), answer.incomplete)
 

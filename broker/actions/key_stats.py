@@ -4,7 +4,7 @@ import heapq
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Annotated, Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -24,9 +24,8 @@ from broker.wire.key_runs import KeyRuns
 from broker.wire.keys import KEYS_PER_QUEUE_MAX, TOP_KEYS, KeysView, KeyView, key_error
 from broker.wire.queues import OPERATOR_QUEUES
 from broker.wire.status import age_text, count_text, printable, timestamp_text
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
+lazy from broker.client.queues.statuses import own_queues
 
 ROWS_MAX: Final = 200
 QUEUES_MAX: Final = 100
@@ -178,8 +177,6 @@ class ShowKeyStats(ReadAction, kw_only=True):
 
     def _keyed_queues(self, client: Client, notes: list[str]) -> list[str]:
         """Return the selected queues that have fairness keys, longest first, and note any gap."""
-        from broker.client.queues.statuses import own_queues
-
         queues = own_queues(client, self.queue) if self.queue else own_queues(client, having="keys")
         if self.queue and not queues:
             client.queue_keys(self.queue, 1)  # raises the usual error for a missing queue

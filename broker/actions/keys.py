@@ -1,6 +1,6 @@
 """Actions that list a queue's fairness keys and set their weights, limits and holds."""
 
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 from msgspec import Meta
 
@@ -14,9 +14,8 @@ from broker.wire.access import Role
 from broker.wire.key_limits import RUNNING_MAX
 from broker.wire.keys import KEYS_LISTED_MAX, TOP_KEYS, WEIGHT_MAX, KeysView, KeyView
 from broker.wire.status import age_text, printable, timestamp_text
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
+lazy from broker.client.session.durations import parse_duration
 
 KEYS: Final = f"{QUEUE}/keys"
 
@@ -161,9 +160,6 @@ class HoldKey(Action):
     ]
 
     def _seconds(self) -> float:
-        # Imported late to keep startup fast.
-        from broker.client.session.durations import parse_duration
-
         try:
             return parse_duration(str(self.time))
         except ValueError as error:

@@ -1,7 +1,7 @@
 """Finds and shows locks without revealing secret names."""
 
 from itertools import islice
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 from msgspec import Meta
 from msgspec.structs import replace
@@ -13,9 +13,7 @@ from broker.actions.shell_words import command_line
 from broker.services.locks.graph import lock_text
 from broker.wire.locks import LockView
 from broker.wire.secret_locks import HIDDEN, displayed_name
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 SEARCHED_MAX: Final = 100_000
 """Number of a domain's locks that are searched for a hidden name."""

@@ -1,6 +1,6 @@
 """The action that shows a single message."""
 
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 from msgspec import Meta
 
@@ -10,9 +10,7 @@ from broker.actions.messages_as_text import message_text
 from broker.actions.shell_words import command_line
 from broker.wire.access import Role
 from broker.wire.queues import PREVIEW_MAX, MessageView
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 
 class ShowMessage(ReadAction):

@@ -1,6 +1,6 @@
 """Actions that mute and unmute health warnings, and list the mutes."""
 
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -19,9 +19,9 @@ from broker.wire.access import ALL_VHOSTS, Role
 from broker.wire.base import convert_struct
 from broker.wire.mutes import Mute, MuteTarget
 from broker.wire.status import SessionStatus, printable, timestamp_text
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.actions.tasks.schedule.reader import ScheduleReader
+lazy from broker.client import Client
+lazy from broker.client.queues.statuses import own_queues
 
 Check = Annotated[str, Meta(description="The name of a health check, such as RaftMQTasksFail.")]
 Task = Annotated[
@@ -107,8 +107,6 @@ class MuteWarning(Action):
         return full_task_name(self.task, known) or self._accept_unknown("task", self.task, known)
 
     def _find_queue(self, client: Client) -> str:
-        from broker.client.queues.statuses import own_queues
-
         if not self.queue:
             return ""
         known = {each.name for each in own_queues(client)}
@@ -124,8 +122,6 @@ class MuteWarning(Action):
 
     def _check_entry(self, client: Client) -> None:
         if self.entry and not self.force:
-            from broker.actions.tasks.schedule.reader import ScheduleReader
-
             known = {each.name for each in ScheduleReader(client).all_entries([])}
             if self.entry not in known:
                 self._accept_unknown("entry", self.entry, known)

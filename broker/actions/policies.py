@@ -1,6 +1,6 @@
 """Actions that list, set and delete policies."""
 
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta
 
@@ -13,9 +13,7 @@ from broker.tables import Columns, format_item_table, pairs
 from broker.wire.access import Role
 from broker.wire.base import convert_struct
 from broker.wire.status import PolicyStatus, printable
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 POLICY: Final = "/policies/{vhost}/{name}"
 NAMED_MAX: Final = 5

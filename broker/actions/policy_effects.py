@@ -2,16 +2,14 @@
 
 from collections.abc import Iterator, Sequence
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from broker.core.metadata.pattern import Pattern, PatternFault
 from broker.core.metadata.policy_conflicts import PolicyConflict, PolicyResolver, Resource
 from broker.wire.status import ExchangeStatus, PolicyStatus, QueueStatus, printable
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 ADVICE: Final = (
     "Only one policy applies to a queue or exchange: the more specific policy needs the higher "

@@ -1,7 +1,7 @@
 """Actions that show the depth, age and rates of a queue, or of all queues, over time."""
 
 from itertools import dropwhile
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 from msgspec import Meta
 
@@ -19,9 +19,7 @@ from broker.wire.queue_history import (
     retention_ms,
 )
 from broker.wire.status import age_text, excerpt, timestamp_text
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 HOUR_MS: Final = 3_600_000
 DEFAULT_STEPS_MS: Final = tuple(1000 * s for s in (10, 60, 300, 900, 3600, 6 * 3600))

@@ -1,6 +1,6 @@
 """Actions that show, create, delete, pause and resume queues."""
 
-from typing import TYPE_CHECKING, Annotated, ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 import msgspec
 from msgspec import Meta
@@ -12,9 +12,8 @@ from broker.actions.shell_words import command_line
 from broker.errors import ConfigError, NotFound, RaftMQError
 from broker.wire.access import Role
 from broker.wire.status import QueueStatus, count_text
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
+lazy from broker.client.queues.statuses import own_queues, require_counts
 
 QUEUE: Final = "/queues/{vhost}/{name}"
 
@@ -35,8 +34,6 @@ class Removed(msgspec.Struct, frozen=True):
 
 def queue_status(client: Client, name: str) -> QueueStatus:
     """Return the status of a queue in the client's virtual host."""
-    from broker.client.queues.statuses import own_queues  # late, to keep startup fast
-
     if found := own_queues(client, name):
         return found[0]
     vhost = client.address.vhost
@@ -124,8 +121,6 @@ class DeleteQueue(Action):
     ] = False
 
     def plan(self, client: Client) -> Plan:
-        from broker.client.queues.statuses import require_counts  # late, to keep startup fast
-
         seen = require_counts(queue_status(client, self.name))
         inside = seen.ready + seen.scheduled + seen.checked_out + seen.parked
         with_what = f"{count_text(inside, 'message')} and {seen.consumers:,} consumers"

@@ -1,6 +1,6 @@
 """The action that ends the pause after a restore."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -8,9 +8,7 @@ from broker.actions.action import Action, Report
 from broker.errors import NotFound
 from broker.wire import metadata as wire
 from broker.wire.access import Role
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 
 class DeliveryResumed(msgspec.Struct, frozen=True):

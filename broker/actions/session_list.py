@@ -2,16 +2,16 @@
 
 from collections import Counter
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from broker.errors import AccessRefused
 from broker.wire.locks import LOCKS_MAX
 from broker.wire.status import SessionStatus
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
+lazy from broker.client.queues.selection import Selection, pages
+lazy from broker.client.queues.statuses import own_queues
 
 PAGES_MAX: Final = 20
 """Maximum number of pages read from each queue and from the lock list. The rest is not counted."""
@@ -67,10 +67,6 @@ def _client_name(client: dict[str, str], info: dict[str, Any]) -> str:
 
 def _messages(client: Client) -> Counter[int]:
     """Count the in-flight messages in the virtual host, by session."""
-    # Imported late to keep startup fast.
-    from broker.client.queues.selection import Selection, pages
-    from broker.client.queues.statuses import own_queues
-
     held: Counter[int] = Counter()
     for queue in own_queues(client, having="checked_out"):
         if queue.exclusive or not queue.checked_out:

@@ -1,6 +1,6 @@
 """The action that ends a client's session."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from broker.actions.action import Action, DoneView, Plan, Report
 from broker.actions.session_list import list_session_usage
@@ -8,9 +8,7 @@ from broker.errors import NotFound
 from broker.wire import access as wire
 from broker.wire.access import Role
 from broker.wire.status import count_text, process_text
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 
 class EndSession(Action):

@@ -1,15 +1,13 @@
 """Actions that list, show and delete users."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from broker.actions.action import Action, DoneView, Plan, ReadAction, Report
 from broker.errors import NotFound
 from broker.tables import Cell, Columns, fields, format_item_table
 from broker.wire.access import Role, UserView
 from broker.wire.status import timestamp_text
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 USER: Final = "/users/{name}"
 

@@ -1,7 +1,7 @@
 """Actions that set, show, test and remove the webhook and the heartbeat URL."""
 
 import time
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -13,9 +13,7 @@ from broker.wire import webhooks as wire
 from broker.wire.access import Role
 from broker.wire.status import timestamp_text
 from broker.wire.webhooks import WebhookView, masked_url, url_error, webhook_name
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 PATH: Final = "/webhooks"
 TEST_S: Final = 30.0

@@ -12,7 +12,7 @@ from typing import IO, Final
 
 import msgspec
 
-from broker.backup.file_format import BackupEnd, Part, ShardEnd
+from broker.backup.file_format import BackupEnd, ShardEnd
 from broker.backup.restored_state import bodies_in_entries, replay_shard
 from broker.core.cluster.backup import (
     PART_BYTES,
@@ -56,7 +56,9 @@ class LogSpool:
         extent = self._file.tell(), self._file.write(_encode(part))
         self._extents.setdefault((type(part), part.shard), []).append(extent)
 
-    def parts(self, kind: type[Part], shard: int) -> Iterator[Part]:
+    def parts[Part: (CheckpointPart, BodiesPart, EntriesPart)](
+        self, kind: type[Part], shard: int
+    ) -> Iterator[Part]:
         for offset, length in self._extents.get((kind, shard), ()):
             self._file.seek(offset)
             yield msgspec.msgpack.decode(self._file.read(length), type=kind)

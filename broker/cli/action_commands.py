@@ -8,7 +8,7 @@ Read-only actions never prompt, and support --watch.
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import UnionType
-from typing import TYPE_CHECKING, Any, Final, Literal, get_args, get_origin, get_type_hints
+from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
 from urllib.parse import quote, urlencode
 
 import click
@@ -34,9 +34,8 @@ from broker.cli.output import RepeatableCommand
 from broker.cli.progress import ProgressLine
 from broker.cli.terminal import echo
 from broker.errors import AccessRefused
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.cli.node_requests import request_any_node
+lazy from broker.client import Client
 
 Decorator = Callable[[Callable[..., None]], Callable[..., None]]
 
@@ -95,8 +94,6 @@ def read_answer(action: ReadAction, client: Client, url: str) -> Any:
     except AccessRefused:
         if not action.is_summary:
             raise
-    from broker.cli.node_requests import request_any_node
-
     query = {"vhost": client.address.vhost} | {
         each.encode_name: value
         for each in msgspec.structs.fields(action)
@@ -104,7 +101,7 @@ def read_answer(action: ReadAction, client: Client, url: str) -> Any:
     }
     in_path = [name for name in query if f"{{{name}}}" in action.path]
     path = action.path.format_map({name: quote(query.pop(name), safe="") for name in in_path})
-    view = get_type_hints(action.act, localns={"Client": type(client)})["return"]
+    view = get_type_hints(action.act)["return"]
     return msgspec.json.decode(request_any_node(url, f"{path}?{urlencode(query)}"), type=view)
 
 

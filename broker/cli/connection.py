@@ -3,7 +3,6 @@
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 import click
 
@@ -26,9 +25,9 @@ from broker.errors import (
     RaftMQError,
     Unavailable,
 )
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
+lazy from broker.client.session.durations import parse_duration
+lazy from broker.wire.rate_spellings import parse_rate
 
 AGE_S_MAX = 1e12
 DEFAULT_URL = "raftmq://127.0.0.1:7650//"
@@ -75,9 +74,6 @@ def connected(url: str) -> Iterator[Client]:
 
 def _open_client(url: str) -> Client:
     """Return a connected client, discovering the client port if the URL has the HTTP port."""
-    # Imported late to keep startup fast.
-    from broker.client import Client
-
     client = Client(url, name="raftmq")
     try:
         return client.open()
@@ -129,8 +125,6 @@ def seconds(text: str | None, option: str = "--older-than") -> float | None:
     """Parse a duration such as 90, 90s, 15m, 1h30m or 1d into seconds."""
     if text is None:
         return None
-    from broker.client.session.durations import parse_duration
-
     try:
         value = parse_duration(text)
     except ValueError as error:
@@ -144,8 +138,6 @@ def per_second(text: str | None) -> float | None:
     """Parse a rate such as 50, 0.5/s or 600/min into events per second."""
     if text is None:
         return None
-    from broker.wire.rate_spellings import parse_rate  # Imported late to keep startup fast.
-
     try:
         value = float(text.removesuffix("/s"))
     except ValueError:

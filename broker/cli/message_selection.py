@@ -1,7 +1,7 @@
 """Options for selecting messages, and logic shared by the commands that change messages."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 from click.core import ParameterSource
@@ -19,12 +19,12 @@ from broker.cli.terminal import echo
 from broker.wire.queues import LIMIT_MAX, LOST_TASKS, STATES
 from broker.wire.retry_effects import SKIP_ERRBACKS
 from broker.wire.status import count_text, printable
-
-if TYPE_CHECKING:
-    from broker.client import Client
-    from broker.client.queues.selection import Action, ActionResult, Selection, Target
-    from broker.client.tasks.redrive_effects import ObservedAction
-    from broker.wire.queues import MessageView
+lazy from broker.client import Client
+lazy from broker.client.queues import selection as sel
+lazy from broker.client.queues.removals import RemovalCheck, unfinalized_lines
+lazy from broker.client.queues.selection import Action, ActionResult, Selection, Target
+lazy from broker.client.tasks.redrive_effects import ObservedAction, observe_change
+lazy from broker.wire.queues import MessageView
 
 COUNT_MAX = 10_000
 """Maximum number of messages to count for a confirmation prompt, which then shows "at least"."""
@@ -86,8 +86,6 @@ def selection(
     queue: str, state: str, task: str | None, older_than: str | None, ids: tuple[str, ...]
 ) -> list[Selection]:
     """Convert filter options into selections. Each task ID requires a separate selection."""
-    from broker.client.queues.selection import Selection
-
     age = seconds(older_than)
     numbers = tuple(int(id) for id in ids if id.isdecimal())
     tasks = [id for id in ids if not id.isdecimal()]
@@ -125,9 +123,6 @@ def change_messages(
         verb: The name of the change, such as "move".
         states: Several states to select instead of the single `state`.
     """
-    from broker.client.queues.removals import RemovalCheck, unfinalized_lines
-    from broker.client.tasks.redrive_effects import observe_change
-
     ids = tuple(dict.fromkeys(str(int(id)) if id.isdecimal() else id for id in ids))
     chosen = selection(queue, states[0] if states else state, task, older_than, ids)
     for other in states[1:]:  # a message number matches in any state
@@ -215,8 +210,6 @@ def _apply_to_all(
     limit: int | None = None,
 ) -> tuple[ActionResult, set[str]]:
     """Apply an action to each selection. Return the total, and those of `ids` that matched."""
-    from broker.client.queues import selection as sel
-
     total, done, found, named = sel.ActionResult(), 0, set[str](), set(ids)
 
     with ProgressLine() as say:

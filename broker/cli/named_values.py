@@ -9,6 +9,7 @@ import msgspec
 from broker.cli.json_input import decode_json
 from broker.wire.booleans import parse_boolean
 from broker.wire.settings import POLICY_FLAGS, POLICY_NUMBERS
+lazy from broker.client.session.durations import parse_duration, size
 
 DURATIONS = ("message-ttl", "expires", "deduplication-window", "rate-margin")
 """Settings that are stored in milliseconds, but may be given with another unit."""
@@ -53,8 +54,6 @@ def _from_json(text: str) -> dict[str, Any]:
 
 def _number(name: str, text: str) -> int:
     """Parse an integer setting. Durations and sizes may have a unit."""
-    from broker.client.session.durations import parse_duration, size
-
     with suppress(ValueError):
         return int(text)
     try:

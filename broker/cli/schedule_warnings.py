@@ -1,7 +1,6 @@
 """Gathers the warnings about schedules for `raftmq doctor`."""
 
 from http import HTTPStatus
-from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
 import msgspec
@@ -15,9 +14,7 @@ from broker.errors import AccessRefused, RaftMQError
 from broker.health.rules import ScheduleWarning
 from broker.health.schedules import checked_vhosts, unchecked_warning
 from broker.wire.status import NodeStatus
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 
 def read_own_warnings(client: Client) -> list[ScheduleWarning] | None:

@@ -14,7 +14,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 from msgspec import Raw
@@ -32,10 +32,8 @@ from broker.client.schedules import (
 from broker.client.session.checks import chunked, decode_or_none, truncate_with_hash
 from broker.errors import Code, ContentTooLarge, DeadlineExceeded, refusal
 from broker.wire.cache import APPLICATIONS_KEY, ENTRIES_CACHE, RUNS_CACHE, ScheduleEdit
-
-if TYPE_CHECKING:
-    from broker.client.cache.cache import Cache
-    from broker.client.client import Client
+lazy from broker.client.cache.cache import Cache
+lazy from broker.client.client import Client
 
 BUCKETS: Final = 1024
 REQUESTED_RUNS_MAX: Final = 100

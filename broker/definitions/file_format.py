@@ -27,6 +27,7 @@ from broker.wire.commands import PolicySet
 from broker.wire.key_limits import limits_error
 from broker.wire.rate_spellings import with_canonical_rates
 from broker.wire.settings import POLICY_SETTINGS, without_unlimited
+lazy from kombu_transport.beat.spellings import upgraded_cron
 
 
 class ExchangeDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -396,8 +397,6 @@ class _Reader:
 
     def _with_supported_cron(self, schedule: ScheduleDefinition) -> ScheduleDefinition:
         """Keep the times of an exported entry that an earlier version has stored."""
-        from kombu_transport.beat.spellings import upgraded_cron  # loads Celery
-
         if (cron := upgraded_cron(schedule.cron)) != schedule.cron:
             self._skip(
                 f"cron {schedule.cron!r} of schedule entry {schedule.name!r}",

@@ -1,15 +1,14 @@
 """Converts between stored schedule entries and the `schedules` section of a definitions file."""
 
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import astuple, replace
 
 from broker.errors import ConfigError
-
-if TYPE_CHECKING:
-    from broker.client.schedules import Entry
+lazy from broker.client.schedules import Entry
+lazy from kombu_transport.beat.validation import build_entry, check_entry_name
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _SHARED_FIELDS: Final = (
@@ -54,9 +53,6 @@ def definition_of(vhost: str, application: str, name: str, entry: Entry) -> Sche
 
 def entry_of(definition: ScheduleDefinition) -> Entry:
     """Validate a definition and return its entry. Raises `ConfigError` if it is invalid."""
-    # Imported lazily because it loads Celery, which other commands do not need.
-    from kombu_transport.beat.validation import build_entry, check_entry_name
-
     check_entry_name(definition.name)
     if not definition.application or not definition.application.isprintable():
         raise ConfigError("application must be the name of a Celery application")

@@ -13,8 +13,6 @@ from aiohttp import web
 from broker.actions.action import Action, ReadAction
 from broker.actions.fields import check_lengths, split_annotation
 from broker.actions.nodes import LeaderChange, NodeAction, NodeChange, ReplicaChange
-from broker.client.tasks.runs import RunPage
-from broker.client.tasks.stats import TaskNumbers
 from broker.http.client_pool import UserClient
 from broker.http.endpoints import (
     BOOLEAN,
@@ -36,8 +34,6 @@ from broker.http.shared_responses import SharedResponses
 _IN_QUERY: Final[dict[Any, Field]] = {str: TEXT, bool: BOOLEAN, tuple[int, ...]: IDS}
 _MAY_BE_EMPTY: Final = {"domain": TEXT_OR_EMPTY, "after": CURSOR}
 """Query parameters that may be empty, which selects the default lock domain or the first page."""
-_DEFERRED_TYPES: Final = {"Client": UserClient, "RunPage": RunPage, "TaskNumbers": TaskNumbers}
-"""Types that actions reference without importing them, to keep CLI startup fast."""
 _NUMBER: Final = number(ID_MAX)
 _NODE: Final = Body(NodeChange, "send a node name")
 _LEADER: Final = Body(LeaderChange, "send `node` and, for a transfer, `shards`")
@@ -145,7 +141,7 @@ def node_endpoint(action: type[NodeAction], node: NodeHandlers) -> Endpoint:
 
 def _response_type(action: type[Action]) -> Any:
     """Return the response type of an action. None is excluded because it results in a 404."""
-    view = get_type_hints(action.act, localns=_DEFERRED_TYPES)["return"]
+    view = get_type_hints(action.act)["return"]
     return next((kind for kind in get_args(view) if NoneType in get_args(view)), view)
 
 

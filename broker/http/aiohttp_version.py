@@ -7,14 +7,14 @@ since workers never import aiohttp. The `server` extra requires a fixed version.
 import re
 from typing import Final
 
+lazy import aiohttp
+
 FIXED_IN: Final = "3.14.3"
 
 
 def aiohttp_warning(version: str | None = None) -> str | None:
     """Return a warning if `version` (default: the installed one) predates `FIXED_IN`."""
     if version is None:
-        import aiohttp
-
         version = aiohttp.__version__
     if _release(version) >= _release(FIXED_IN):
         return None

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
+lazy import fcntl
 
 from broker.errors import ConfigError, RaftMQError
 from broker.installation import layout
@@ -111,8 +112,6 @@ def check_program(program: str) -> None:
 @contextmanager
 def installation_lock() -> Iterator[None]:
     """Exclude other installations, with a lock that creates no file and ends with the process."""
-    import fcntl
-
     directory = os.open("/etc/systemd", os.O_RDONLY)
     try:
         try:

@@ -15,17 +15,14 @@ import signal
 import sys
 import tempfile
 import time
-from typing import TYPE_CHECKING
 
 import uvloop
+lazy from aiohttp.web import AppRunner
 
 from broker.config import Config, Peer
 from broker.core.cluster.members.identity import founding_identity
 from broker.server.node import Node
 from broker.system.background import daemon_thread
-
-if TYPE_CHECKING:
-    from aiohttp.web import AppRunner
 
 HOST = "127.0.0.1"
 READY = "ready"

@@ -6,6 +6,9 @@ from typing import Any, Final
 
 from celery.utils.imports import load_extension_class_names
 from celery.utils.log import get_logger
+lazy from django.apps import apps
+lazy from django.db import Error
+lazy from django.db.models import Q
 
 from broker.client.schedule_store import ScheduleStore
 from broker.client.schedules import DATABASE_IGNORED
@@ -60,10 +63,6 @@ def require_imported_rows(scheduler: Any) -> None:
     """
     if not has_django_celery_beat():
         return
-    from django.apps import apps
-    from django.db import Error
-    from django.db.models import Q
-
     in_code = {*scheduler.schedule, "celery.backend_cleanup"}
     finished = Q(total_run_count__gt=0) & (Q(one_off=True) | Q(clocked__isnull=False))
     try:

@@ -8,13 +8,15 @@ import sys
 from collections import Counter
 from contextlib import redirect_stdout
 from textwrap import fill, indent
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 from celery.bin.base import CeleryCommand, CeleryOption, handle_preload_options
 
-if TYPE_CHECKING:
-    from kombu_transport.check.promises import Promise
+lazy from kombu_transport.check.application import check_app
+lazy from kombu_transport.check.promises import Promise, check_promises
+lazy from kombu_transport.config.findings import merge_findings
+lazy from kombu_transport.config.rules import Level, Rule
 
 CHANGES_SHOWN_MAX: Final = 20
 
@@ -32,11 +34,6 @@ def check(context: click.Context, as_json: bool, **_: Any) -> None:
     It also lists which of RaftMQ's promises apply to the application, and the settings that the
     others need. They do not affect the exit code.
     """
-    from kombu_transport.check.application import check_app
-    from kombu_transport.check.promises import check_promises
-    from kombu_transport.config.findings import merge_findings
-    from kombu_transport.config.rules import Level, Rule
-
     app = context.obj.app
     if not (context.find_root().params.get("app") or app.main != "default" or app.conf.broker_url):
         raise click.UsageError("name the application to check: celery -A APP raftmq check")

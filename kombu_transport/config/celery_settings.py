@@ -2,6 +2,8 @@
 
 from typing import Any
 
+lazy from celery.utils.text import match_case
+
 
 def assign_setting(conf: Any, name: str, value: object) -> None:
     """Set a Celery setting, overriding the value in the configuration source.
@@ -9,8 +11,5 @@ def assign_setting(conf: Any, name: str, value: object) -> None:
     Before Celery 5.7, a namespaced name, as used in Django settings, shadows an assignment to the
     plain name.
     """
-    # Imported lazily, because this package may be loaded while Celery is still being imported.
-    from celery.utils.text import match_case
-
     namespaced = match_case(conf.prefix + name, conf.prefix) if conf.prefix else name
     conf[namespaced if namespaced in conf else name] = value

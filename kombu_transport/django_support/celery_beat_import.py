@@ -3,11 +3,15 @@
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from celery.utils.time import maybe_make_aware
 from kombu.utils.json import loads
 from msgspec.structs import replace
+lazy from django.conf import settings
+lazy from django.db import Error, connection
+lazy from django.db.models import CharField
+lazy from django.db.models.functions import Cast
 
 from broker.client.schedule_store import ScheduleStore, Stored
 from broker.client.schedules import Entry, EntryRecord, encode_entry
@@ -20,9 +24,7 @@ from kombu_transport.beat.spellings import join_cron
 from kombu_transport.beat.timing import CRON_FIELDS
 from kombu_transport.beat.validation import build_entry, check_entry_name
 from kombu_transport.runtime.tenants import in_schema, other_schemas
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 _CLEANUP: Final = "celery.backend_cleanup"
 _NAME_HEADER: Final = "periodic_task_name"
@@ -101,7 +103,6 @@ def import_periodic_tasks(app: Any, client: Client, *, dry_run: bool = False) ->
 
 def _rows_of_tenants() -> Iterator[RowOutcome]:
     """Reject the rows in django-tenants' schemas, which only a tenant-aware scheduler reads."""
-    from django.db import connection
     from django_celery_beat.models import PeriodicTask
 
     for schema in other_schemas():
@@ -139,9 +140,6 @@ def _read_rows() -> list[Any]:
         raise ConfigError(
             "django_celery_beat is not in INSTALLED_APPS, or DJANGO_SETTINGS_MODULE is not set"
         )
-    from django.db import Error
-    from django.db.models import CharField
-    from django.db.models.functions import Cast
     from django_celery_beat.models import PeriodicTask
 
     # Zones are read as strings, because the model field fails the whole query for an unknown one.
@@ -176,8 +174,6 @@ def _is_finished(row: Any, now: datetime) -> bool:
 
 def _entry_of(row: Any, app_zone: str) -> Entry:
     """Convert a row. Raises `ConfigError` with the reason if that is not possible."""
-    from django.conf import settings
-
     check_entry_name(row.name)
     if row.expires:
         raise ConfigError("a fixed expiry time is not supported; clear it or use expire_seconds")

@@ -4,13 +4,14 @@ Like `kombu_transport.plugin`, which registers it, this module imports `broker` 
 """
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 from celery.bin.base import CeleryOption
 
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
+lazy from broker.wire.status import printable
+lazy from kombu_transport.django_support.celery_beat_import import Action, import_periodic_tasks
 
 
 @click.option("--dry-run", is_flag=True, cls=CeleryOption, help="Only show what would be imported.")
@@ -20,9 +21,6 @@ def import_schedules(client: Client, dry_run: bool, **_: Any) -> None:
     Stop its scheduler first, so that no run is sent twice. The import is idempotent and does not
     change the database. Exits with 1 if a row cannot be imported.
     """
-    from broker.wire.status import printable
-    from kombu_transport.django_support.celery_beat_import import Action, import_periodic_tasks
-
     context = click.get_current_context()
     outcomes = import_periodic_tasks(context.obj.app, client, dry_run=dry_run)
     for name, action, reason in outcomes:

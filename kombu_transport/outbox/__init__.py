@@ -16,6 +16,8 @@ from typing import Any
 import kombu_transport.require_broker  # noqa: F401
 from broker.errors import ConfigError
 from kombu_transport.outbox.capture import capturing
+lazy from kombu_transport.outbox.django_table import DjangoTransaction
+lazy from kombu_transport.outbox.sqlalchemy_table import SessionTransaction, define_table
 
 __all__ = ["outbox", "outbox_table"]
 
@@ -32,20 +34,14 @@ def outbox(session: Any = None, *, using: str | None = None) -> AbstractContextM
             also raises it.
     """
     if session is None:
-        from kombu_transport.outbox.django_table import DjangoTransaction
-
         return capturing(DjangoTransaction(using or "default"))
     if using is not None or isinstance(session, str):
         raise ConfigError(
             "pass either a SQLAlchemy session, or using= with a Django database alias"
         )
-    from kombu_transport.outbox.sqlalchemy_table import SessionTransaction
-
     return capturing(SessionTransaction(session))
 
 
 def outbox_table(metadata: Any) -> Any:
     """Add the outbox table to a SQLAlchemy `MetaData`, for `create_all` or Alembic. Return it."""
-    from kombu_transport.outbox.sqlalchemy_table import define_table
-
     return define_table(metadata)

@@ -18,6 +18,9 @@ from kombu_transport.outbox.options import application_name, is_django_alias, ou
 from kombu_transport.outbox.relay import relay_of
 from kombu_transport.outbox.rows import Table, now_us
 from kombu_transport.runtime.locks import get_app_link
+lazy from kombu_transport.outbox.django_table import DjangoTable
+lazy from kombu_transport.outbox.sqlalchemy_engines import engine_of
+lazy from kombu_transport.outbox.sqlalchemy_table import EngineTable
 
 logger = logging.getLogger(__name__)
 
@@ -39,13 +42,8 @@ def tables_of(app: Any) -> dict[str, Table]:
     tables: dict[str, Table] = {}
     for database in ["default"] if databases is None else databases:
         if is_django_alias(database):
-            from kombu_transport.outbox.django_table import DjangoTable
-
             tables[database] = DjangoTable(database)
         else:
-            from kombu_transport.outbox.sqlalchemy_engines import engine_of
-            from kombu_transport.outbox.sqlalchemy_table import EngineTable
-
             engine = engine_of(database)
             name = repr(engine.url)  # masks the password
             # Engines with the same URL can use different schemas or servers.

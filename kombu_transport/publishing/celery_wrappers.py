@@ -8,12 +8,24 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import wraps
 from typing import Any, Final
+lazy from asyncio import get_running_loop
 
 from kombu_transport.patching import Patch, install
 from kombu_transport.publishing.chord_sends import identifying_send, marking_inherited
 from kombu_transport.publishing.sending import SENDING, sending_once
 from kombu_transport.runtime.scope_context import applying_in_scope
 from kombu_transport.runtime.which_broker import is_raftmq_app
+lazy from broker.task_model.chord_keys import LEADS_TO
+lazy from broker.task_model.links import REPAIRS_PART
+lazy from broker.task_model.mapped_tasks import MAPPED, mapped_calls
+lazy from broker.task_model.progress import CALL
+lazy from broker.task_model.workflows import chords_after
+lazy from broker.wire.queues import DEATHS
+lazy from kombu_transport.envelope import DEDUPLICATION_ID
+lazy from kombu_transport.publishing.argument_policy import redact_headers
+lazy from kombu_transport.publishing.groups import publish_in_batch
+lazy from kombu_transport.publishing.hidden_arguments import keep_hidden
+lazy from kombu_transport.runtime.tenants import schema_headers
 
 DRIVER: Final = "raftmq"
 _REDACT: Final = "_raftmq_redact"
@@ -35,8 +47,6 @@ def publishing_in_batch(apply_tasks: Callable[..., Iterator[Any]], _: object) ->
             results = apply_tasks(self, tasks, used, app, *args, **options)
             transport = getattr(used.connection, "transport", None)
             if getattr(transport, "driver_name", "") == DRIVER:
-                from kombu_transport.publishing.groups import publish_in_batch
-
                 results = publish_in_batch(results, used, app, options)
             yield from results
 
@@ -66,16 +76,11 @@ def redacting_arguments(as_task_v2: Callable[..., Any], _: object) -> Callable[.
 
 
 def _name_mapped_task(headers: dict[str, Any], kwargs: object) -> None:
-    from broker.task_model.mapped_tasks import MAPPED, mapped_calls
-
     if name := mapped_calls(headers["task"], kwargs)[0]:
         headers[MAPPED] = name
 
 
 def _name_chords(properties: dict[str, Any], links: dict[str, Any]) -> None:
-    from broker.task_model.chord_keys import LEADS_TO
-    from broker.task_model.workflows import chords_after
-
     if groups := chords_after(links):
         properties[LEADS_TO] = groups
 
@@ -86,8 +91,6 @@ def _redaction_for(app: Any) -> Callable[..., bool] | None:
             return None
     except Exception:  # noqa: BLE001  from another transport, which the sender may not be using
         return None
-    from kombu_transport.publishing.argument_policy import redact_headers
-
     return redact_headers
 
 
@@ -106,8 +109,6 @@ def sending_in_schema_of_view(send_task: Callable[..., Any], _: object) -> Calla
     def send_with_schema(self: Any, /, *args: Any, **options: Any) -> Any:
         headers = options.get("headers") or {}
         if _is_in_coroutine() and "_schema_name" not in headers and is_raftmq_app(self):
-            from kombu_transport.runtime.tenants import schema_headers
-
             options["headers"] = {**headers, **schema_headers()}
         return send_task(self, *args, **options)
 
@@ -115,8 +116,6 @@ def sending_in_schema_of_view(send_task: Callable[..., Any], _: object) -> Calla
 
 
 def _is_in_coroutine() -> bool:
-    from asyncio import get_running_loop  # Django has imported it
-
     try:
         get_running_loop()
     except RuntimeError:
@@ -132,11 +131,6 @@ def preserving_retry_headers(
         signature = signature_from_request(self, request, *args, **options)
         request = self.request if request is None else request
         if "fencing_token" in vars(request):  # only RaftMQ adds this header
-            from broker.task_model.links import REPAIRS_PART
-            from broker.task_model.progress import CALL
-            from broker.wire.queues import DEATHS
-            from kombu_transport.publishing.hidden_arguments import keep_hidden
-
             keep_hidden(self.app, request, signature)
             if call := (request.properties or {}).get(CALL):
                 signature.set(headers={**(signature.options.get("headers") or {}), CALL: call})
@@ -146,8 +140,6 @@ def preserving_retry_headers(
         # Only the `retries` header, which protocol 1 lacks, keeps it from being a duplicate.
         is_exempt = RETRY_OPTIONS in vars(request) and self.app.conf.task_protocol != 1
         if not is_exempt and (headers := signature.options.get("headers")):
-            from kombu_transport.envelope import DEDUPLICATION_ID
-
             signature.set(headers={k: v for k, v in headers.items() if k != DEDUPLICATION_ID})
         signature.options.update(vars(request).get(RETRY_OPTIONS, ()))
         if (claim := vars(request).pop(RETRY_HOOK, None)) is not None:

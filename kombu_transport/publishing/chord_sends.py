@@ -16,9 +16,12 @@ from typing import Any, Final
 from uuid import uuid4
 
 from kombu.utils.functional import maybe_list
+lazy from django.db import router, transaction
 
 from kombu_transport.publishing.steps import NOTE_PREFIX, NOTE_S, Steps, current_steps
 from kombu_transport.runtime.which_broker import is_raftmq_app
+lazy from broker.errors import Refused
+lazy from kombu_transport.publishing.broker_requests import with_broker
 
 logger = logging.getLogger(__name__)
 
@@ -102,9 +105,6 @@ def _prepare_once(app: Any, header: Any, body: Any, **options: Any) -> None:
     """Preparing a chord again could reset its count, while queues drop the repeated parts."""
     if (steps := current_steps()) is None:
         return _prepare(app, header, body, options)
-    from broker.errors import Refused
-    from kombu_transport.publishing.broker_requests import with_broker
-
     key, (group_id, parts) = NOTE_PREFIX + body.options[SEND_ID], header
     list(parts)  # a generator header draws its IDs now, even if nothing is prepared
     with suppress(Refused):
@@ -133,7 +133,6 @@ def _is_counted_in_transaction(backend: Any) -> bool:
     module = sys.modules.get("django_celery_results.backends.database")
     if module is None or not isinstance(backend, module.DatabaseBackend):
         return False
-    from django.db import router, transaction
     from django_celery_results.models import ChordCounter
 
     return not transaction.get_autocommit(router.db_for_write(ChordCounter))

@@ -6,16 +6,6 @@ parts and sends its body, and `unconfirmed.py` tracks the writes that a worker h
 The backend class is imported lazily, because the transport also uses this package without Celery.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from kombu_transport.results.backend import RaftMQBackend
+lazy from kombu_transport.results.backend import RaftMQBackend
 
 __all__ = ["RaftMQBackend"]
-
-
-def __getattr__(name: str) -> Any:
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.backend"), name)

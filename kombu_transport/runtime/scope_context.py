@@ -9,6 +9,9 @@ from contextlib import AbstractContextManager, ExitStack
 from functools import wraps
 from typing import Any, Final
 
+lazy from broker.errors import ConfigError
+lazy from kombu_transport.runtime.tenants import function_in_setting, scope_function, scope_of_call
+
 SCOPE_CONTEXT: Final = "raftmq_scope_context"
 _FUNCTION: Final = "_raftmq_scope_context"
 
@@ -24,9 +27,6 @@ def scope_context(app: Any) -> ScopeContext | None:
 
 
 def _load(app: Any) -> Any:
-    from broker.errors import ConfigError
-    from kombu_transport.runtime.tenants import function_in_setting, scope_function
-
     if scope_function(app) is None:
         raise ConfigError(f"{SCOPE_CONTEXT} needs raftmq_scope, which gives each task its scope")
     return function_in_setting(app, SCOPE_CONTEXT)
@@ -34,8 +34,6 @@ def _load(app: Any) -> Any:
 
 def manager_for(select: ScopeContext, scope: object) -> AbstractContextManager[object]:
     """Return the application's context manager for a scope. Raises `ConfigError`."""
-    from broker.errors import ConfigError
-
     manager: object = select(scope)
     if not isinstance(manager, AbstractContextManager):
         kind = type(manager).__name__
@@ -58,8 +56,6 @@ def applying_in_scope(apply: Callable[..., Any], _: object) -> Callable[..., Any
     def apply_in_scope(task: Any, /, *args: Any, **options: Any) -> Any:
         if (select := scope_context(task.app)) is None:
             return apply(task, *args, **options)
-        from kombu_transport.runtime.tenants import scope_of_call
-
         entered = ExitStack()
         scope = scope_of_call(task.app, options.get("headers") or {})
         entered.enter_context(manager_for(select, scope))

@@ -11,6 +11,9 @@ from typing import Any, Final
 from uuid import UUID
 
 from kombu.utils.imports import symbol_by_name
+lazy from asgiref.sync import sync_to_async
+lazy from django.db import connections
+lazy from django.utils.functional import SimpleLazyObject
 
 from broker.client.scopes import (
     has_django_tenants,
@@ -168,8 +171,6 @@ async def in_callers_schema(call: Callable[[], Any]) -> Callable[[], Any]:
     """
     if not has_django_tenants():
         return call
-    from asgiref.sync import sync_to_async
-
     tenant = await sync_to_async(selected_tenant)()
     with public_queries():
         if tenant is not None and not scope_of_schema(tenant.schema_name):
@@ -182,8 +183,6 @@ def in_schema_of(headers: Mapping[str, Any], task: Any = None) -> Iterator[None]
     """Select the django-tenants schema that a call names, if any, without a query."""
     with ExitStack() as stack:
         if (schema := headers.get(SCHEMA)) and uses_schemas():
-            from django.db import connections
-
             for alias in getattr(task, "get_tenant_databases", lambda: ["default"])():
                 if connections[alias].schema_name != schema:
                     stack.enter_context(in_schema(schema, alias))
@@ -203,7 +202,6 @@ def in_schema(tenant: Any, alias: str | None = None) -> Iterator[None]:
 
 def _lazy_tenant(schema: str) -> Any:
     """Return a schema's tenant, which is loaded only if more than its name is read."""
-    from django.utils.functional import SimpleLazyObject
     from django_tenants.postgresql_backend.base import FakeTenant
     from django_tenants.utils import get_tenant_model
 

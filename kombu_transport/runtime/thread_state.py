@@ -9,14 +9,14 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+lazy from celery import _state
+
 logger = logging.getLogger(__name__)
 
 
 @contextmanager
 def as_current_task(task: Any, request: Any) -> Iterator[None]:
     """Make `task` this thread's current task, so that it is the parent of the tasks it sends."""
-    from celery import _state
-
     with ExitStack() as undo:
         # A worker warns at startup if Celery lacks this name; see `internals`.
         if (tasks := getattr(_state, "_task_stack", None)) is not None:
@@ -31,8 +31,6 @@ class CallerState:
     """This thread's application and tasks. Other threads can enter it, also at the same time."""
 
     def __init__(self) -> None:
-        from celery import _state
-
         self._app, self._stack = _state.get_current_app(), getattr(_state, "_task_stack", None)
         running = [_state.get_current_task()] if self._stack is None else self._stack.stack
         self.tasks = [(task, task.request) for task in running if task is not None]

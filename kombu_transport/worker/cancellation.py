@@ -16,11 +16,14 @@ from typing import Any, Final
 from uuid import UUID
 
 from kombu.utils.functional import maybe_list
+lazy from celery._state import get_current_task
+lazy from celery.worker.state import requests
 
 from kombu_transport.name_collision import collision_message
 from kombu_transport.patching import Patch
 from kombu_transport.runtime import shared_memory
 from kombu_transport.runtime.shared_memory import REVOKED_BYTES
+lazy from broker.wire.queues import task_key
 
 _SIZE: Final = 8  #: size of a task key in bytes
 REVOKED_TASKS_MAX: Final = REVOKED_BYTES // _SIZE
@@ -79,15 +82,12 @@ def mark_keys_revoked(keys: Iterable[int]) -> None:
 
 def _key_of(task_id: object) -> int:
     import kombu_transport.require_broker  # noqa: F401
-    from broker.wire.queues import task_key  # lazy: every Celery command loads this module
 
     return task_key(str(task_id))
 
 
 def _reserved_keys() -> set[bytes]:
     """Return the keys of up to `HELD_MAX` tasks reserved by this worker, running tasks first."""
-    from celery.worker.state import requests
-
     here = sorted(requests.copy().items(), key=lambda item: not getattr(item[1], "time_start", 0))
     return {_key_of(id).to_bytes(_SIZE, "little") for id, _ in here[:HELD_MAX]}
 
@@ -107,8 +107,6 @@ def is_cancelled() -> bool:
     make `get()` raise, stop by raising `celery.exceptions.TaskRevokedError`. Outside of a worker,
     the result is always False.
     """
-    from celery._state import get_current_task
-
     task = get_current_task()
     return task is not None and has_revoked_request(task)
 

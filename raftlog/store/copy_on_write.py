@@ -10,6 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from struct import Struct
 from typing import Final
+lazy import ctypes
+lazy import fcntl  # Windows lacks it, and backups must work there
 
 BTRFS: Final = 0x9123683E
 ZFS: Final = 0x2FC12FC1
@@ -29,8 +31,6 @@ def file_system_type(path: Path) -> int:
     """Return the magic number of the file system that contains `path`, or 0 if it is unknown."""
     if sys.platform != "linux":
         return 0
-    import ctypes
-
     result = (ctypes.c_ulong * 32)()  # larger than `struct statfs`, which starts with the type
     return 0 if ctypes.CDLL(None).statfs(os.fsencode(path), result) else result[0] & 0xFFFFFFFF
 
@@ -59,8 +59,6 @@ class CopyOnWriteDetector:
 
 
 def _read_extents(file: Path, offset: int) -> list[tuple[int, ...]]:
-    import fcntl  # imported lazily because backups must also work on Windows
-
     buffer = bytearray(_REQUEST.size + EXTENTS_MAX * _EXTENT.size)
     _REQUEST.pack_into(buffer, 0, offset, sys.maxsize, 0, 0, EXTENTS_MAX)
     with file.open("rb", buffering=0) as opened:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+lazy import fcntl  # Windows lacks it, and backups must work there
 
 import lmdb
 
@@ -58,8 +59,6 @@ def take_lock(path: Path, *, create: bool = True) -> int:
 
     LMDB itself allows multiple processes, but two nodes sharing a directory would corrupt it.
     """
-    import fcntl  # imported lazily because backups must also work on Windows
-
     flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
     lock = os.open(path / LOCK_FILE, flags, FILE_MODE)
     try:

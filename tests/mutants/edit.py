@@ -4,8 +4,6 @@ The function is recompiled in its module with one source fragment replaced. The 
 exactly once, so a mutant fails until it is updated to match a product change.
 """
 
-import __future__
-
 import ast
 import inspect
 import textwrap
@@ -17,8 +15,6 @@ import pytest
 
 Break = Callable[[pytest.MonkeyPatch], None]
 """Function that injects a bug into the product until the patch is undone."""
-
-_FLAGS = __future__.annotations.compiler_flag
 
 
 class EditFailed(AssertionError):
@@ -40,7 +36,7 @@ def edit(
     if source.count(old) != 1:
         raise EditFailed(f"{old!r} occurs {source.count(old)} times in {name}:\n{source}")
     source = _flat(source.replace(old, new))
-    code = compile(source, inspect.getfile(function), "exec", _FLAGS, True)
+    code = compile(source, inspect.getfile(function), "exec", dont_inherit=True)
     names: dict[str, Any] = {}
     exec(code, function.__globals__, names)
     changed = names[function.__name__]  # with its original decorators

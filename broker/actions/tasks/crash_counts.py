@@ -1,17 +1,14 @@
 """Adds crashes to the task statistics, whose counters do not distinguish them from retries."""
 
 from collections import Counter
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from broker.errors import AccessRefused
 from broker.wire.task_ends import CRASH_ERROR, EndState
 from broker.wire.tasks import TaskFilter
-
-if TYPE_CHECKING:
-    from broker.client import Client
-    from broker.client.tasks.stats import TaskNumbers
+lazy from broker.client import Client
+lazy from broker.client.tasks.stats import TaskNumbers
 
 
 def add_crashes(client: Client, numbers: TaskNumbers, until_ms: int) -> TaskNumbers:

@@ -1,6 +1,6 @@
 """Actions that create and list deploy markers."""
 
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 from msgspec import Meta
 
@@ -11,9 +11,7 @@ from broker.tables import Columns, format_item_table
 from broker.wire.access import Role
 from broker.wire.status import age_text, printable, timestamp_text
 from broker.wire.tasks import Deploy
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 DEPLOYS: Final[Columns] = {
     "DEPLOY": lambda each: each.name,

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -20,9 +20,12 @@ from broker.wire.access import Role
 from broker.wire.queues import LOST_OUTCOME, LOST_TASKS
 from broker.wire.status import count_text, counted_names_text, excerpt
 from broker.wire.tasks import TaskFilter, matches_task_name
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
+lazy from broker.client.queues.selection import Selection, messages_in
+lazy from broker.client.queues.statuses import own_queues
+lazy from broker.client.session.checks import chunked
+lazy from broker.client.tasks.kept import queues_of_unkept
+lazy from broker.client.tasks.waiting_links import WaitingLinks
 
 NAMES_SHOWN: Final = 5
 _SUCCESSORS: Final = "steps that will never run"
@@ -123,8 +126,6 @@ class DismissTasks(Action):
         return Plan(text, shown, cautions=_consequences(seen))
 
     def _lost_messages(self, client: Client) -> list[_LostTask]:
-        from broker.client.queues.selection import Selection, messages_in
-
         ids: tuple[int, ...] = ()
         if self.task_ids:
             places = client.find_tasks(self.task_ids).values()
@@ -167,8 +168,6 @@ class DismissTasks(Action):
         )
 
     def _preview(self, client: Client) -> DismissedView:
-        from broker.client.tasks.waiting_links import WaitingLinks
-
         _, lost = self._find_lost(client)
         if self.lost:
             return lost
@@ -201,8 +200,6 @@ class DismissTasks(Action):
         )
 
     def act(self, client: Client) -> DismissedView:
-        from broker.client.session.checks import chunked
-
         if self.lost and not self.dry_run:
             ids, seen = self._find_lost(client)
             removed = client.remove_messages(LOST_TASKS, ids) if ids else 0
@@ -232,9 +229,6 @@ def _check_finalized(client: Client, task_ids: tuple[str, ...]) -> None:
 
     That is how an operator keeps a restored task that has since finished from failing.
     """
-    from broker.client.queues.statuses import own_queues
-    from broker.client.tasks.kept import queues_of_unkept
-
     for name in queues_of_unkept(client, task_ids):
         if not any(each.is_paused for each in own_queues(client, name)):
             (line,) = awaiting_worker_lines([name])

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -17,9 +17,8 @@ from broker.wire.access import Role
 from broker.wire.encoded_bodies import DECOMPRESSED_MAX
 from broker.wire.erasure import Remaining
 from broker.wire.status import count_text, counted_names_text, printable
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
+lazy from broker.client.tasks.erase import erase_runs
 
 NAMES_SHOWN: Final = 3
 IDS_SHOWN: Final = 20
@@ -95,8 +94,6 @@ class EraseRuns(RunFilters, kw_only=True):
             )
 
     def _erase(self, client: Client, *, dry_run: bool) -> ErasureView:
-        from broker.client.tasks.erase import erase_runs
-
         erased = erase_runs(
             client,
             self.task_filter(client),

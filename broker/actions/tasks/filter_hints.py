@@ -1,18 +1,13 @@
 """Hints about a misspelled queue or task name, for commands that found nothing."""
 
-from typing import TYPE_CHECKING
-
 from broker.actions.shell_words import quoted
 from broker.actions.tasks.pauses import similar_task_name
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
+lazy from broker.client.queues.statuses import own_queues
 
 
 def queue_hint(client: Client, name: str) -> str:
     """Return a hint if the queue does not exist, or ""."""
-    from broker.client.queues.statuses import own_queues  # late, to keep startup fast
-
     if not name or own_queues(client, name):
         return ""
     names = [each.name for each in own_queues(client)]

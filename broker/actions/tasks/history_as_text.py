@@ -1,7 +1,7 @@
 """Terminal output for the task history and task statistics."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import asdict
 
@@ -13,12 +13,10 @@ from broker.wire.retry_outcomes import CauseOutcome
 from broker.wire.status import count_text, duration_text, period_text, printable, timestamp_text
 from broker.wire.task_ends import CRASH_ERROR, EXPECTED
 from broker.wire.tasks import DAY_MS, HistoryGap, HistorySize
-
-if TYPE_CHECKING:
-    from broker.actions.tasks.task_list.views import ListedTask
-    from broker.actions.tasks.timeline.views import TaskLine
-    from broker.client.tasks.runs import TaskRun
-    from broker.client.tasks.stats import Figures, TaskFigures, TaskNumbers
+lazy from broker.actions.tasks.task_list.views import ListedTask
+lazy from broker.actions.tasks.timeline.views import TaskLine
+lazy from broker.client.tasks.runs import TaskRun
+lazy from broker.client.tasks.stats import Figures, TaskFigures, TaskNumbers
 
 HISTORY_DISABLED: Final = (
     "the task history is disabled; enable it with `raftmq task history-limits --keep 7d`"

@@ -1,7 +1,7 @@
 """Actions that list periodic tasks, tasks with an ETA, and warnings about schedules."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 from msgspec import Meta
 
@@ -13,9 +13,11 @@ from broker.health.schedules import OVERDUE
 from broker.wire.access import Role
 from broker.wire.queues import LIMIT_MAX
 from broker.wire.status import printable
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.actions.tasks.schedule.as_text import schedule_text
+lazy from broker.actions.tasks.schedule.failed_jobs import find_failed_jobs
+lazy from broker.actions.tasks.schedule.overdue import overdue_applications
+lazy from broker.actions.tasks.schedule.reader import ScheduleReader
+lazy from broker.client import Client
 
 LISTED_MAX: Final = 2000
 COVERAGE: Final = "Only the jobs of `celery beat -S raftmq` are checked."
@@ -47,13 +49,9 @@ class ListSchedule(ReadAction):
     ] = LISTED_MAX
 
     def act(self, client: Client) -> ScheduleView:
-        from broker.actions.tasks.schedule.reader import ScheduleReader
-
         return ScheduleReader(client).view(self.limit, self.prefix, self.entries)
 
     def text(self, answer: ScheduleView) -> str:
-        from broker.actions.tasks.schedule.as_text import schedule_text
-
         return schedule_text(answer)
 
     def rows(self, answer: ScheduleView) -> Iterable[object]:
@@ -75,8 +73,6 @@ class ListOverdue(ReadAction):
     shared_s = 10.0
 
     def act(self, client: Client) -> list[OverdueView]:
-        from broker.actions.tasks.schedule.overdue import overdue_applications
-
         return overdue_applications(client)
 
     def text(self, answer: list[OverdueView]) -> str:
@@ -99,8 +95,6 @@ class ListScheduleWarnings(ReadAction):
     shared_s = 10.0
 
     def act(self, client: Client) -> list[ScheduleWarning]:
-        from broker.actions.tasks.schedule.failed_jobs import find_failed_jobs
-
         overdue = overdue_warnings(client.address.vhost, ListOverdue().act(client))
         return overdue + find_failed_jobs(client).warnings
 

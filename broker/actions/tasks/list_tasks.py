@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 from msgspec import Meta
 from msgspec.structs import replace
@@ -31,10 +31,8 @@ from broker.wire.base import convert_struct
 from broker.wire.live_tasks import ON_WORKERS_MAX, ROWS_MAX, LiveFilter
 from broker.wire.status import excerpt
 from broker.wire.tasks import TaskFilter
-
-if TYPE_CHECKING:
-    from broker.client import Client
-    from broker.client.tasks.runs import RunPage, TaskRun
+lazy from broker.client import Client
+lazy from broker.client.tasks.runs import RunPage, TaskRun
 
 PAGE_S: Final = 0.08
 COUNT_S: Final = 0.02

@@ -1,7 +1,7 @@
 """The action that lists open and failed workflows."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 from msgspec import Meta
 from msgspec.structs import replace
@@ -15,9 +15,9 @@ from broker.errors import ConfigError
 from broker.tables import Columns, format_item_table, with_short_names
 from broker.wire.access import Role
 from broker.wire.status import age_text, excerpt, printable, timestamp_text
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.actions.tasks.workflows.failed import find_failed_workflows
+lazy from broker.actions.tasks.workflows.finder import WorkflowFinder
+lazy from broker.client import Client
 
 LISTED_DEFAULT: Final = 20
 LISTED_MAX: Final = 200
@@ -69,9 +69,6 @@ class ListWorkflows(ReadAction):
         return set(self.state.lower().replace(",", " ").split() if self.state else STATES)
 
     def act(self, client: Client) -> OpenWorkflows:
-        from broker.actions.tasks.workflows.failed import find_failed_workflows
-        from broker.actions.tasks.workflows.finder import WorkflowFinder
-
         filters = self.name.strip(), resolve_time_ms(client, "since", self.since) or 0
         found = OpenWorkflows(workflows=[], has_more=False, now_ms=now_ms(), gaps=[])
         if OPEN in self._states:

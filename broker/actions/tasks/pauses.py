@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from difflib import get_close_matches
-from typing import TYPE_CHECKING, Annotated, ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 import msgspec
 from msgspec import Meta
@@ -25,9 +25,10 @@ from broker.wire.set_aside import PAUSED, WAIT_TEXTS, PausedTask
 from broker.wire.status import count_text, printable, timestamp_text
 from broker.wire.task_ends import NAME_MAX
 from broker.wire.tasks import matches_task_name
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
+lazy from broker.client.queues.removals import RemovalCheck, unfinalized_lines
+lazy from broker.client.queues.selection import Selection, pages
+lazy from broker.client.queues.statuses import own_queues
 
 KNOWN_MS: Final = 7 * 86_400_000
 """A name is known if its task has run within this period, which is all that statistics cover."""
@@ -225,8 +226,6 @@ class DiscardTask(Action):
         return Plan(f"discard {calls}", shown)
 
     def act(self, client: Client) -> TaskDiscarded:
-        from broker.client.queues.removals import RemovalCheck
-
         found, queues = self._resolve(client)
         if self.dry_run:
             return found
@@ -244,8 +243,6 @@ class DiscardTask(Action):
         return TaskDiscarded(found.task, done, remaining, is_incomplete, unfinalized)
 
     def report(self, client: Client, answer: TaskDiscarded) -> Report:
-        from broker.client.queues.removals import unfinalized_lines
-
         rest = f"; repeat the command for {answer.remaining:,} more" if answer.remaining else ""
         text = f"discarded {_calls_text(answer)}{rest}. {_READY_CALLS_KEPT}"
         text = "\n".join((text, *unfinalized_lines(answer.unfinalized)))
@@ -315,8 +312,6 @@ def task_pauses(client: Client) -> list[PausedTask]:
 
 
 def _waiting_tasks(client: Client, *, needs_all: bool = False) -> list[WaitingTask]:
-    from broker.client.queues.statuses import own_queues
-
     queues = own_queues(client, having="set_aside")
     if needs_all and (count := sum(each.is_uncounted for each in queues)):
         raise Unavailable(f"no leader has reported the tasks in {count_text(count, 'queue')}")
@@ -333,8 +328,6 @@ def known_task_names(client: Client, name: str) -> set[str]:
 
 def _queued_task_names(client: Client) -> set[str]:
     """Return the task names at the front of the longest queues, which may never have run."""
-    from broker.client.queues.statuses import own_queues
-
     sizes = [
         (getattr(queue, state), queue.name, state)
         for queue in own_queues(client, having="messages")
@@ -353,8 +346,6 @@ def _set_aside_messages(
     client: Client, task: str, queues: list[str]
 ) -> Iterator[tuple[str, list[MessageView]]]:
     """Yield (queue, messages) for the calls of a task that are set aside, page by page."""
-    from broker.client.queues.selection import Selection, pages
-
     waiting = {task, *(each.task for each in _waiting_tasks(client) if each.count)}
 
     def is_call(message: MessageView) -> bool:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -15,9 +15,7 @@ from broker.errors import ConfigError
 from broker.wire import results as wire
 from broker.wire.access import Role
 from broker.wire.status import count_text, excerpt
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 
 class PurgedResultsView(msgspec.Struct, frozen=True):

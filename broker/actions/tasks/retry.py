@@ -6,7 +6,7 @@ built from the stored result or message.
 """
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from uuid import uuid4
 
 import msgspec
@@ -45,9 +45,7 @@ from broker.wire.queues import LOST_OUTCOME, PREVIEW_MAX
 from broker.wire.retry_effects import RetryEffects
 from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import KEPT_BYTES_MAX, RESULT_KEY, RETRIABLE, is_failed_body
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 FORCE: Final = "use force to retry it anyway"
 NOT_SHOWN: Final = "(...)"

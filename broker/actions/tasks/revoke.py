@@ -1,7 +1,7 @@
 """Actions that revoke Celery tasks and delete their results."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -13,9 +13,11 @@ from broker.errors import NotFound
 from broker.wire.access import Role
 from broker.wire.status import count_text
 from broker.wire.task_ends import RESULT_KEY
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
+lazy from broker.client.queues.removals import RemovalCheck, unfinalized_lines
+lazy from broker.client.tasks.retry import stored_states
+lazy from broker.client.tasks.revocable import preview_revocation
+lazy from broker.client.tasks.waiting_links import WaitingLinks
 
 
 class RevokedView(msgspec.Struct, frozen=True):
@@ -54,9 +56,6 @@ class RevokeTasks(Action):
     dry_run: Annotated[bool, ONLY_HTTP] = False
 
     def plan(self, client: Client) -> Plan:
-        from broker.client.tasks.revocable import preview_revocation
-        from broker.client.tasks.waiting_links import WaitingLinks
-
         seen = preview_revocation(client, self.task_ids)
         shown: dict[str, object] = {"removed": seen.removed, "marked": seen.marked}
         if not seen.removed and not seen.marked:
@@ -73,9 +72,6 @@ class RevokeTasks(Action):
         return Plan(f"revoke {tasks} ({counts})", shown, cautions=cautions)
 
     def act(self, client: Client) -> RevokedView:
-        from broker.client.queues.removals import RemovalCheck
-        from broker.client.tasks.revocable import preview_revocation
-
         missing, unfinalized = self._not_found(client), 0
         if self.dry_run:
             counts = preview_revocation(client, self.task_ids)._asdict()
@@ -93,15 +89,11 @@ class RevokeTasks(Action):
 
     def _not_found(self, client: Client) -> list[str]:
         """Return the tasks that have no message, and are not known to be revoked already."""
-        from broker.client.tasks.retry import stored_states
-
         absent = [id for id, found in client.trace_tasks(self.task_ids).items() if not found]
         states = stored_states(client, absent)
         return [id for id in absent if states.get(id) != "REVOKED"]
 
     def report(self, client: Client, answer: RevokedView) -> Report:
-        from broker.client.queues.removals import unfinalized_lines
-
         held = f"marked {answer.marked} in flight as revoked"
         shown: dict[str, object] = {"removed": answer.removed, "marked": answer.marked}
         lines = [f"removed {count_text(answer.removed, 'waiting message')}, {held}"]

@@ -1,7 +1,7 @@
 """Filters for task runs, shared by all history commands and endpoints."""
 
 import re
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -21,9 +21,7 @@ from broker.wire.task_ends import (
     EndState,
 )
 from broker.wire.tasks import TaskFilter
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 STATES: Final = {
     "failed": FAILED,

@@ -2,7 +2,7 @@
 
 import time
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -13,11 +13,14 @@ from broker.actions.tasks.schedule.views import ChangeView, EntryDetails, SetVie
 from broker.errors import ConfigError
 from broker.wire.access import Role
 from broker.wire.status import printable
-
-if TYPE_CHECKING:
-    from broker.actions.tasks.schedule.target import Target
-    from broker.client import Client
-    from broker.client.schedules import Entry
+lazy from broker.actions.tasks.schedule.as_text import entry_details_text
+lazy from broker.actions.tasks.schedule.target import Target, forget_application
+lazy from broker.client import Client
+lazy from broker.client.schedules import Entry
+lazy from broker.client.session.durations import parse_duration
+lazy from kombu_transport.beat.spellings import parse_datetime
+lazy from kombu_transport.beat.timing import entry_text, zone_named
+lazy from kombu_transport.beat.validation import build_entry
 
 ENTRY: Final = "/schedule/{vhost}/{name}"
 Application = Annotated[
@@ -28,8 +31,6 @@ Application = Annotated[
 
 
 def _target(client: Client, application: str, name: str) -> Target:
-    from broker.actions.tasks.schedule.target import Target
-
     return Target(client, application, name)
 
 
@@ -61,8 +62,6 @@ class ShowEntry(ReadAction):
         return _target(client, self.app, self.name).details()
 
     def text(self, answer: EntryDetails) -> str:
-        from broker.actions.tasks.schedule.as_text import entry_details_text
-
         return entry_details_text(answer)
 
     def missing(self, client: Client) -> str:
@@ -151,8 +150,6 @@ class SetEntry(Action, kw_only=True):
         self._entry()
 
     def act(self, client: Client) -> SetView:
-        from kombu_transport.beat.timing import entry_text
-
         target = _target(client, self.app, self.name)
         target.check_not_in_code("changed")
         self.timezone = self.timezone or target.timezone
@@ -169,8 +166,6 @@ class SetEntry(Action, kw_only=True):
         return SetView(**outcome, schedule=entry_text(entry), next_runs_ms=target.next_runs_ms())
 
     def report(self, client: Client, answer: SetView) -> Report:
-        from kombu_transport.beat.timing import zone_named
-
         zone = zone_named(self._entry().timezone)
         times = (datetime.fromtimestamp(each // 1000, zone) for each in answer.next_runs_ms)
         runs = "\n           ".join(f"{each:%a} {each}" for each in times)
@@ -179,8 +174,6 @@ class SetEntry(Action, kw_only=True):
         return _report(answer, "set", "is unchanged", *details)
 
     def _entry(self) -> Entry:
-        from kombu_transport.beat.validation import build_entry
-
         options = dict(_from_json("options", self.options, dict))
         for name, value in (("queue", self.queue or None), ("priority", self.priority)):
             if value is not None and options.setdefault(name, value) != value:
@@ -201,8 +194,6 @@ class SetEntry(Action, kw_only=True):
         return bool(self.cron) or (isinstance(schedule, datetime) and schedule.tzinfo is None)
 
     def _schedule(self) -> str | float | datetime:
-        from kombu_transport.beat.spellings import parse_datetime
-
         if sum(each != "" for each in (self.cron, self.every, self.at)) != 1:
             raise ConfigError("specify exactly one of cron, every and at")
         return parse_datetime(self.at) if self.at else self.cron or _seconds("every", self.every)
@@ -220,8 +211,6 @@ def _from_json(field: str, value: object, kind: type) -> Any:
 
 
 def _seconds(field: str, value: float | str) -> float:
-    from broker.client.session.durations import parse_duration
-
     try:
         return parse_duration(value) if isinstance(value, str) else value
     except ValueError as error:
@@ -350,8 +339,6 @@ class ForgetSchedule(Action):
     app: str
 
     def act(self, client: Client) -> ChangeView:
-        from broker.actions.tasks.schedule.target import forget_application
-
         return forget_application(client, self.app)
 
     def report(self, client: Client, answer: ChangeView) -> Report:

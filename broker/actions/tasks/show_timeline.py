@@ -1,6 +1,6 @@
 """The actions that return the timeline of a task or group, and the stages of its workflow."""
 
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 from msgspec import Meta
 
@@ -11,9 +11,11 @@ from broker.actions.tasks.timeline.views import Story
 from broker.errors import ConfigError
 from broker.wire.access import Role
 from broker.wire.task_ends import NAME_MAX
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.actions.tasks.stages.as_text import stages_text
+lazy from broker.actions.tasks.stages.reader import WorkflowReader
+lazy from broker.actions.tasks.timeline.as_text import timeline_text
+lazy from broker.actions.tasks.timeline.builder import TimelineBuilder
+lazy from broker.client import Client
 
 LISTED_DEFAULT: Final = 20
 LISTED_MAX: Final = 10_000
@@ -45,13 +47,9 @@ class ShowTimeline(ReadAction):
         self.id = _checked_id(self.id)
 
     def act(self, client: Client) -> Story:
-        from broker.actions.tasks.timeline.builder import TimelineBuilder
-
         return TimelineBuilder(client, self.id, self.limit).build()
 
     def text(self, answer: Story) -> str:
-        from broker.actions.tasks.timeline.as_text import timeline_text
-
         return timeline_text(answer)
 
 
@@ -74,13 +72,9 @@ class ShowStages(ReadAction):
         self.id = _checked_id(self.id)
 
     def act(self, client: Client) -> WorkflowStages:
-        from broker.actions.tasks.stages.reader import WorkflowReader
-
         return WorkflowReader(client, self.id).read()
 
     def text(self, answer: WorkflowStages) -> str:
-        from broker.actions.tasks.stages.as_text import stages_text
-
         return stages_text(answer)
 
 

@@ -3,7 +3,7 @@
 import time
 import uuid
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -17,9 +17,7 @@ from broker.wire.pressure import bytes_text
 from broker.wire.running_tasks import DESCRIBE, WorkerDetails, WorkerRequest
 from broker.wire.status import age_text, printable
 from broker.wire.task_ends import PROGRESS_KEY
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client, TaskFilter
 
 RECENT_RUNS: Final = 10
 
@@ -114,8 +112,6 @@ class ShowWorker(ReadAction):
         )
 
     def act_for_cli(self, client: Client) -> WorkerView:
-        from broker.client import TaskFilter  # late, to keep startup fast
-
         view, runs = self.act(client), client.tasks.runs(TaskFilter(worker=self.name))
         recent = list(islice(runs, RECENT_RUNS))
         return _WorkerWithRuns(**msgspec.structs.asdict(view), recent=recent)

@@ -1,7 +1,7 @@
 """Actions that change a worker's queues or pool size, or shut the worker down."""
 
 import uuid
-from typing import TYPE_CHECKING, Annotated, ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 import msgspec
 from msgspec import Meta
@@ -13,9 +13,7 @@ from broker.wire import running_tasks as wire
 from broker.wire.access import Role
 from broker.wire.running_tasks import WorkerReply, WorkerRequest
 from broker.wire.status import excerpt
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 _Queue = Annotated[str, Meta(max_length=255, description="One of the worker's queues.")]
 

@@ -1,7 +1,7 @@
 """Finds a worker by name, and exchanges a request and its reply with a worker."""
 
 from contextlib import closing
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -10,9 +10,7 @@ from broker.errors import NotFound, PreconditionFailed
 from broker.wire import running_tasks as wire
 from broker.wire.running_tasks import WorkerReply, WorkerRequest
 from broker.wire.status import SessionStatus, excerpt
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 REPLY_S: Final = 5.0
 """Seconds to wait for a worker's reply. A request that changes something gets twice as long."""

@@ -1,7 +1,7 @@
 """The action that lists disconnected Celery workers."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 from msgspec import Meta
 
@@ -13,9 +13,8 @@ from broker.errors import Refused
 from broker.tables import Columns, format_listing
 from broker.wire.status import count_text, printable, process_text, timestamp_text
 from broker.wire.tasks import GoneWorker, LostTask
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
+lazy from broker.client.queues.selection import messages_by_id
 
 LISTED_MAX: Final = 10
 """Maximum number of lost or requeued tasks shown per worker in text output."""
@@ -71,8 +70,6 @@ class ListGoneWorkers(ReadAction):
 
 def _name_tasks(client: Client, unended: list[LostTask]) -> None:
     """Fill in the names and IDs of tasks from their messages, if the user may read messages."""
-    from broker.client.queues.selection import messages_by_id  # late, to keep startup fast
-
     by_queue: dict[str, dict[int, list[LostTask]]] = {}
     for task in unended[:NAMED_MAX]:
         by_queue.setdefault(task.queue, {}).setdefault(task.message, []).append(task)

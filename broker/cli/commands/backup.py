@@ -24,6 +24,9 @@ from broker.cli.progress import ProgressLine
 from broker.cli.settings.env_file import COPY_COMMAND, IgnoredSetting
 from broker.errors import ConfigError, RaftMQError
 from broker.wire.backups import interval_error, job_error
+lazy from broker.backup.create import create_backup, format_summary, verify_backup
+lazy from broker.backup.directory import BackupDirectory
+lazy from broker.cli.commands.backup_source import NodeSource, record_outcome, wait_until_ready
 
 NICE: Final = 10
 """Nice value for verifying a backup, which is CPU-heavy and must not slow down local nodes.
@@ -215,9 +218,6 @@ def _retry[T](retries: int, step: Callable[[], T]) -> T:
 
 def _create(target: Path, url: str, job: str, keep: int | None, ready_deadline: float) -> Path:
     """Write a backup to a file or into a directory, and return its path."""
-    from broker.backup.directory import BackupDirectory
-    from broker.cli.commands.backup_source import wait_until_ready
-
     wait_until_ready(url, ready_deadline)
     if not os.path.isdir(target):
         _create_or_verify(target, url, verify=False)
@@ -238,8 +238,6 @@ def _create(target: Path, url: str, job: str, keep: int | None, ready_deadline: 
 
 
 def _record(url: str, outcome: RecordBackup, retries: int = 0) -> None:
-    from broker.cli.commands.backup_source import record_outcome
-
     def send() -> None:
         if why := record_outcome(url, outcome):
             what = "the failure" if outcome.failure else "the backup is complete, but it"
@@ -254,10 +252,6 @@ def _record(url: str, outcome: RecordBackup, retries: int = 0) -> None:
 def _create_or_verify(
     file: Path, url: str, *, verify: bool, check_space: Callable[[], None] = lambda: None
 ) -> None:
-    # Imported late, so that other commands start without loading the server.
-    from broker.backup.create import create_backup, format_summary, verify_backup
-    from broker.cli.commands.backup_source import NodeSource
-
     say = ProgressLine()
     try:
         if verify:

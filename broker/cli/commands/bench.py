@@ -11,7 +11,7 @@ import time
 from array import array
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from uuid import uuid4
 
 import click
@@ -20,9 +20,7 @@ import msgspec
 from broker.cli.connection import connected, json_option, options, print_result, url_option
 from broker.errors import ConnectFailed
 from broker.tables import table
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client, Delivery
 
 SECONDS_MAX: Final = 600
 CLIENTS_MAX: Final = 64
@@ -175,8 +173,6 @@ class _Run:
                 self.sent_ms.extend([took_ms] * self._batch)
 
     def _consume(self, client: Client) -> None:
-        from broker.client import Delivery
-
         channel = client.channel()
         channel.set_prefetch(PREFETCH)
         channel.consume(self._queue)

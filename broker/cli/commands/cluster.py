@@ -15,6 +15,7 @@ from broker.cli.node_requests import request_any_node, url_option
 from broker.cli.output import Group, RepeatableCommand, is_repeated, json_option, print_result
 from broker.tables import table
 from broker.wire.status import decode_cluster
+lazy from broker.client.session.checks import count
 
 
 @click.group("cluster", cls=Group)
@@ -72,8 +73,6 @@ cluster.add_command(log_level)
 
 
 def _change(text: str) -> tuple[str, int]:
-    from broker.client.session.checks import count
-
     name, sign, value = text.partition("=")
     try:
         return name, count(value if name and sign else "")

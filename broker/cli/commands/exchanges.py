@@ -1,6 +1,6 @@
 """The `raftmq exchange` commands, which manage exchanges and their bindings."""
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 import msgspec
@@ -12,10 +12,7 @@ from broker.cli.output import Group, RepeatableCommand
 from broker.errors import NotFound
 from broker.tables import Columns, format_item_table, pairs
 from broker.wire.status import BindingStatus
-
-if TYPE_CHECKING:
-    from broker.client import Client
-
+lazy from broker.client import Client
 
 BINDINGS: Final[Columns] = {
     "VHOST": lambda each: each.vhost,

@@ -6,7 +6,6 @@ break                release a lock by force
 """
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -22,9 +21,7 @@ from broker.cli.terminal import echo
 from broker.services.locks.graph import deadlock_text, graph_dot, graph_text, lock_text
 from broker.tables import format_item_table
 from broker.wire.locks import LOCKS_MAX, Broken, LockHolder, LockView
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 domain_option = click.option(
     "--domain", metavar="NAME", help="Only locks in this domain; '' is the default domain."

@@ -2,7 +2,7 @@
 
 import sys
 from base64 import b64encode
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 import msgspec
@@ -13,9 +13,7 @@ from broker.cli.connection import connected, json_option, options, print_result,
 from broker.protocol import content_of
 from broker.system.text_files import read_limited
 from broker.wire.settings import PRIORITY_MAX
-
-if TYPE_CHECKING:
-    from broker.client import Delivery
+lazy from broker.client import Content, Delivery
 
 
 @click.command("publish")
@@ -61,8 +59,6 @@ def publish(
       raftmq publish letters 'hello'
       raftmq publish orders.new - --exchange events --content-type application/json < new.json
     """
-    from broker.client import Content
-
     wrong = [word for word in headers if not word.partition("=")[0] or "=" not in word]
     if wrong:
         raise click.BadParameter(f"{wrong[0]!r} is not name=value", param_hint="--header")

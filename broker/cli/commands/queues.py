@@ -6,7 +6,7 @@ purge, move, requeue, redrive  act on all or selected messages
 create, bind, pause, delete    manage the queue itself
 """
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 import msgspec
@@ -38,9 +38,8 @@ from broker.cli.terminal import echo
 from broker.tables import Columns, format_item_table, kind_text
 from broker.wire.queues import LIMIT_MAX, MessageView, PageView, state_label
 from broker.wire.status import QueueStatus, age_text, count_text, printable
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
+lazy from broker.client.queues.selection import filter_by_state
 
 BROWSED = 100
 HOSTS_NAMED = 5
@@ -184,8 +183,6 @@ def browse(
     as_json: bool,
 ) -> None:
     """Page through the messages in a queue, without consuming them."""
-    from broker.client.queues.selection import filter_by_state
-
     chosen = selection(name, state, task, older_than, ids)
     place = _parse_cursor(after)
     messages: list[MessageView] = []

@@ -11,7 +11,7 @@ import os
 import time
 from hashlib import blake2b
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -22,9 +22,10 @@ from broker.cli.settings.node_options import explicit_settings, make_config, nod
 from broker.config import Config
 from broker.errors import ConfigError, RaftMQError
 from broker.wire.status import printable, timestamp_text
-
-if TYPE_CHECKING:
-    from broker.backup.file_format import Backup
+lazy from broker.backup.backlog import describe_backlog
+lazy from broker.backup.file_format import Backup
+lazy from broker.backup.restore import restore_data_directory
+lazy from broker.backup.restored_state import rebuild_cluster
 
 CLUSTER_ID_BYTES: Final = 8
 PAUSED_SUFFIX: Final = "-paused"
@@ -59,11 +60,6 @@ def restore(file: Path, cluster_id: str, **settings: Any) -> None:
     config = make_config(explicit_settings(settings))
     id = _id_of(cluster_id)
     say = ProgressLine()
-    from broker.backup.backlog import describe_backlog
-    from broker.backup.file_format import Backup
-    from broker.backup.restore import restore_data_directory
-    from broker.backup.restored_state import rebuild_cluster
-
     try:
         with directory_errors(), Backup(file) as backup:
             _check_compatible(config, backup)

@@ -8,6 +8,8 @@ import click
 from broker.cli.output import Group
 from broker.cli.terminal import echo
 from broker.core.metadata.nodes import NODES_MAX
+lazy from broker.installation.cluster_file import read_cluster_file
+lazy from broker.installation.containers import build_helm_secrets, select_ca, write_compose_secrets
 
 CERTIFICATE_DAYS = click.IntRange(30, 3650)
 
@@ -42,9 +44,6 @@ def compose(file: Path, directory: Path, days: int | None, new_ca: bool) -> None
     FILE comes from `raftmq init HOST`, and DIRECTORY is `secrets` next to the Compose file. Run
     this as root. Running it again renews the certificates, and keeps the other files.
     """
-    from broker.installation.cluster_file import read_cluster_file
-    from broker.installation.containers import select_ca, write_compose_secrets
-
     cluster = read_cluster_file(file)
     url = write_compose_secrets(cluster, select_ca(cluster, new=new_ca), directory, days)
     echo(f"Wrote the secrets. Run Compose with PUBLIC_HOST={cluster.nodes[0].host}.", err=True)
@@ -81,9 +80,6 @@ def helm(
     FILE comes from `raftmq init`. The Secret RELEASE is for the nodes, and RELEASE-app has the
     application's URL under the key `url`. Applying them again renews the certificate.
     """
-    from broker.installation.cluster_file import read_cluster_file
-    from broker.installation.containers import build_helm_secrets, select_ca
-
     cluster = read_cluster_file(file)
     ca = select_ca(cluster, new=new_ca)
     manifest = build_helm_secrets(cluster, ca, release, namespace, nodes, days)

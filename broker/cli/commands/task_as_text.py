@@ -1,7 +1,7 @@
 """Terminal output for the details of a single task."""
 
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -17,11 +17,12 @@ from broker.task_model.labels import label_of
 from broker.wire.queues import FAILED_TASKS, LOST_OUTCOME, LOST_TASKS, UNROUTABLE_TASKS, state_label
 from broker.wire.status import printable, timestamp_text
 from broker.wire.task_ends import INTERRUPTED
-
-if TYPE_CHECKING:
-    from broker.actions.tasks.show import TaskLoss, TaskResult, TaskView
-    from broker.client import TaskRun
-    from broker.task_model.progress import Progress
+lazy from broker.actions.tasks.show import RAISED, TaskLoss, TaskResult, TaskView
+lazy from broker.actions.tasks.timeline.traces import exception_message
+lazy from broker.client import TaskRun
+lazy from broker.client.tasks.history_lookup import TaskHistory
+lazy from broker.task_model.progress import Progress
+lazy from broker.task_model.status import result_time_ms
 
 BAR_WIDTH: Final = 20
 RUNS: Final[Columns] = {
@@ -39,8 +40,6 @@ def task_text(seen: TaskView) -> str:
     The task's name, state, error and traceback come first. They are followed by its latest run, and
     a table of runs if there are several.
     """
-    from broker.client.tasks.history_lookup import TaskHistory
-
     result, run = seen.result, TaskHistory(seen.runs).last
     known: list[tuple[str, Cell]] = [
         ("message", f"{place.id} in queue {place.queue} ({state_label(place.state)})")
@@ -133,8 +132,6 @@ def _run_fields(run: TaskRun) -> dict[str, Cell]:
 
 
 def _result_fields(result: TaskResult, *, has_run: bool) -> dict[str, Cell]:
-    from broker.task_model.status import result_time_ms
-
     done_ms = result_time_ms({"date_done": result.date_done}, time.time())
     cells: dict[str, Cell] = {
         "task": result.name,
@@ -158,9 +155,6 @@ def _result_fields(result: TaskResult, *, has_run: bool) -> dict[str, Cell]:
 
 def _error_text(result: TaskResult) -> str:
     """Return the class and message of a stored exception, or "" if the result is not one."""
-    from broker.actions.tasks.show import RAISED
-    from broker.actions.tasks.timeline.traces import exception_message
-
     error = result.result
     if result.status not in RAISED or not isinstance(error, dict) or "exc_type" not in error:
         return ""

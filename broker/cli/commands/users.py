@@ -5,7 +5,6 @@ Passwords are never passed as options, because other users could read them in th
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -23,9 +22,8 @@ from broker.security.credentials import (
 )
 from broker.system.text_files import decode_text, read_limited
 from broker.wire.access import ALL_VHOSTS, ROLES
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
+lazy from broker.security.credentials import generate_password
 
 role_option = click.option(
     "--role",
@@ -116,8 +114,6 @@ def password(name: str, keep_old: str | None, password_file: str | None, url: st
 
     Existing connections stay open.
     """
-    from broker.security.credentials import generate_password
-
     given = _password_from(password_file)
     new = given or generate_password()
     with connected(url) as client:

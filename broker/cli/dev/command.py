@@ -30,6 +30,7 @@ from broker.cli.node.data_directory import directory
 from broker.cli.node.platform_check import reject_windows
 from broker.cli.settings.names import PERMANENT_SETTINGS
 from broker.errors import ConfigError
+lazy from broker.server.joining import stored_owner
 
 NODES_MAX = 9
 START_S = 60.0
@@ -85,9 +86,6 @@ def dev(nodes: int, port: int, http_port: int | None, data_dir: str | None) -> N
 
 def _nodes_of(folder: Path, wanted: int | None) -> int | None:
     """Return the number of nodes in an existing cluster directory, or None if it is new."""
-    # Imported late to keep startup fast for commands that do not need LMDB.
-    from broker.server.joining import stored_owner
-
     if folder.exists() and not folder.is_dir():
         raise ConfigError(f"--data-dir {folder} is a file: choose a directory")
     if (folder / DATA_FILE).exists():

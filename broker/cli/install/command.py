@@ -13,6 +13,9 @@ from broker.cli.confirmation import dry_run_option, yes_option
 from broker.cli.node.platform_check import reject_windows
 from broker.errors import ConfigError, RaftMQError
 from raftlog.store_errors import StoreError
+lazy from broker.cli.install.removal import uninstall_node
+lazy from broker.cli.install.steps import install_node
+lazy from broker.installation.plan import Request
 
 
 @click.command("install")
@@ -64,9 +67,6 @@ def install(file: Path, dry_run: bool, **options: Any) -> None:
         raise click.UsageError("--restore cannot be combined with --new or --root")
     if options["cluster_id"] is not None and not options["backup"]:
         raise click.UsageError("--cluster-id requires --restore")
-    from broker.cli.install.steps import install_node
-    from broker.installation.plan import Request
-
     umask = os.umask(0o022)  # the service must be able to enter the directories
     try:
         with _repeatable():
@@ -93,8 +93,6 @@ def uninstall(**options: bool) -> None:
     kept unless an option deletes them, which also works afterward.
     """
     reject_windows()
-    from broker.cli.install.removal import uninstall_node
-
     with _repeatable():
         uninstall_node(**options)
 

@@ -7,15 +7,15 @@ changed in any case.
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
 from broker.cli.node.data_directory import data_dir_option, directory_errors
 from broker.cli.progress import ProgressLine
-
-if TYPE_CHECKING:
-    from broker.server.erasure import Remainder
+lazy from broker.server import erasure
+lazy from broker.server.erasure import Remainder
+lazy from raftlog.store.compaction import compact_directory
 
 EXIT_DATA_KEPT: Final = 3
 
@@ -36,14 +36,9 @@ def compact(data_dir: str, erase_deleted: bool) -> None:
     This requires enough free disk space for a copy of the live data. A running node reuses free
     space in the file automatically.
     """
-    # Imported late, so that other commands start without loading the store.
-    from raftlog.store.compaction import compact_directory
-
     remainders: Mapping[int, Remainder] = {}
     with directory_errors(), ProgressLine() as say:
         if erase_deleted:
-            from broker.server import erasure
-
             sizes, remainders = erasure.erase_deleted(Path(data_dir), say)
         else:
             say(f"copying the live data in {data_dir}")

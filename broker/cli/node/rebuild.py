@@ -7,6 +7,8 @@ import click
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
 from broker.cli.node.data_directory import data_dir_option
 from broker.errors import ConfigError
+lazy from broker.server.markers import Marker
+lazy from raftlog.store.environment import DATA_FILE, LOCK_FILE
 
 
 @click.command("rebuild")
@@ -21,10 +23,6 @@ def rebuild(data_dir: str, yes: bool, dry_run: bool) -> None:
 
     This needs at least three replicas. On a single server, use `raftmq node compact`.
     """
-    # Imported late, so that other commands start without loading the store.
-    from broker.server.markers import Marker
-    from raftlog.store.environment import DATA_FILE, LOCK_FILE
-
     path = Path(data_dir)
     try:
         names = {each.name for each in path.iterdir()} - {"lost+found"}

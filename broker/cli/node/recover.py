@@ -18,7 +18,6 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import fields
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -30,10 +29,21 @@ from broker.config import Config
 from broker.errors import ConfigError, RaftMQError
 from broker.tables import table
 from broker.wire.status import printable, timestamp_text
-
-if TYPE_CHECKING:
-    from broker.backup.create import BackupSummary
-    from broker.backup.surviving_disks import Disk, Survivors
+lazy from broker.backup.create import BackupSummary, create_backup, format_summary
+lazy from broker.backup.in_place import InPlaceRecovery
+lazy from broker.backup.recovery_links import RecoveryLinks
+lazy from broker.backup.surviving_disks import (
+    Disk,
+    DiskSource,
+    StoreReader,
+    Survivors,
+    find_replicas,
+    label_disks,
+)
+lazy from broker.server.joining import stored_owner
+lazy from broker.server.node import DIFFERED
+lazy from broker.server.recovery.files import KEPT_PREFIX
+lazy from broker.server.recovery.reports import can_vote, open_stopped
 
 
 @click.command("recover")
@@ -95,10 +105,6 @@ def _node_settings(directories: Sequence[str]) -> Config:
 
 
 def _recover_in_place(config: Config, accept_loss: str | None) -> None:
-    from broker.backup.in_place import InPlaceRecovery
-    from broker.backup.recovery_links import RecoveryLinks
-    from broker.server.recovery.files import KEPT_PREFIX
-
     try:
         with closing(RecoveryLinks(config)) as links:
             recovery = InPlaceRecovery(config, links)
@@ -129,9 +135,6 @@ def _recover_in_place(config: Config, accept_loss: str | None) -> None:
 
 
 def _recover_to_file(file: Path, directories: Sequence[str], accept_loss: str | None) -> None:
-    from broker.backup.create import format_summary
-    from broker.backup.surviving_disks import find_replicas
-
     with ExitStack() as opened, directory_errors():
         disks = _open_disks(opened, directories)
         copies = find_replicas(disks)
@@ -160,10 +163,6 @@ def _recover_to_file(file: Path, directories: Sequence[str], accept_loss: str | 
 
 def _open_disks(opened: ExitStack, directories: Sequence[str]) -> list[Disk]:
     """Open the data directories. Raise `ConfigError` unless all belong to the same cluster."""
-    from broker.backup.surviving_disks import Disk
-    from broker.server.joining import stored_owner
-    from broker.server.recovery.reports import can_vote, open_stopped
-
     disks: list[Disk] = []
     for text in dict.fromkeys(directories):
         path = Path(text)
@@ -193,8 +192,6 @@ def _replica_table(copies: Survivors) -> str:
 
 def describe_losses(disks: Sequence[Disk], copies: Survivors) -> str:
     """Describe the data that may be missing after the recovery."""
-    from broker.server.node import DIFFERED
-
     text = copies.describe_losses()
     for disk in disks:
         if why := disk.store.read_meta(DIFFERED):
@@ -220,9 +217,6 @@ def save(
     say: Callable[[str], None],
 ) -> BackupSummary:
     """Write a backup from the best replicas, in the same format as an online backup."""
-    from broker.backup.create import create_backup
-    from broker.backup.surviving_disks import DiskSource, StoreReader, label_disks
-
     shards, labeled = copies.charter.shards, label_disks(disks).items()
     source = DiskSource(copies, {name: StoreReader(d.store, shards).part for name, d in labeled})
     # A single disk has all shards as of the same moment.
@@ -234,8 +228,6 @@ def save(
 
 def _seal(disks: Sequence[Disk], file: Path) -> None:
     """Mark the data directories so that their nodes can never start again."""
-    from broker.server.node import DIFFERED
-
     when = timestamp_text(time.time_ns() // 1_000_000)
     text = f"its cluster was recovered from its disk at {when}; restore {file} to continue"
     for disk in disks:

@@ -11,7 +11,7 @@ currently unusable. No data is ever discarded.
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import click
 
@@ -23,9 +23,10 @@ from broker.errors import ConfigError
 from broker.wire.peers import EntryPart
 from raftlog.messages import Entry
 from raftlog.store_errors import RecordLocation, RepairRefused
-
-if TYPE_CHECKING:
-    from raftlog.store.repair import Repair
+lazy from broker.cli.node.repair_link import RepairLink
+lazy from broker.server.joining import stored_owner
+lazy from raftlog.store.repair import Repair, open_repair
+lazy from raftlog.store.verify import verify_directory
 
 REPLACE = (
     "The remaining damage cannot be repaired. Run `raftmq node rebuild` and start the node, which "
@@ -63,12 +64,6 @@ def repair(**settings: Any) -> None:
 
 def repair_node(config: Config, say: Callable[[str], None]) -> int:
     """Repair a data directory and return the exit code. `say` receives a line for each step."""
-    # Imported late, because other commands need neither LMDB nor ZeroMQ.
-    from broker.cli.node.repair_link import RepairLink
-    from broker.server.joining import stored_owner
-    from raftlog.store.repair import open_repair
-    from raftlog.store.verify import verify_directory
-
     path = Path(config.data_dir)
     report = verify_directory(path)
     say(as_text(report_as_json(path, report)).splitlines()[0])

@@ -39,6 +39,9 @@ from raftlog.store_errors import (
     StoreTooNew,
     StoreUnusable,
 )
+lazy from broker.backup.held_node import serve_recovery
+lazy from broker.server.log_format import configure_logging
+lazy from broker.server.process import run_node
 
 LOG_LEVELS = ("debug", "info", "warning", "error")
 WRONG_STORE_ERRORS = (
@@ -89,9 +92,6 @@ def node(log_level: str, log_format: str, only_check: bool, **settings: Any) -> 
         sys.exit(check(given, log_level, settled))
     config = make_config(given)
     settled.check_permanent_settings(given, Path(config.data_dir))
-    # Imported late to keep startup fast.
-    from broker.server.log_format import configure_logging
-
     configure_logging(config.node_id, log_level, as_json=log_format == "json")
     sys.exit(run(config, given, lambda path: make_config({**given, "data_dir": path})))
 
@@ -108,8 +108,6 @@ def run(
     Raises:
         ConfigError: If a setting is invalid. The node has not changed anything at that point.
     """
-    from broker.server.process import run_node
-
     # Check the HTTP port before touching the data, because the node opens this port last.
     fault = port_fault(config.http_host, config.http_port, "--http-port")
     if fault:
@@ -126,8 +124,6 @@ def run(
 
 
 async def _serve_recovery(config: Config) -> None:
-    from broker.backup.held_node import serve_recovery  # imported late, as few nodes ever need it
-
     await serve_recovery(config)
 
 

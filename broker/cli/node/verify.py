@@ -5,7 +5,6 @@ Exit codes: 0 if nothing is damaged, 1 if something is, 2 if the directory canno
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -13,9 +12,7 @@ import msgspec
 from broker.cli.node.data_directory import data_dir_option, directory_errors
 from broker.cli.progress import ProgressLine
 from raftlog.store_errors import StoreCorrupt
-
-if TYPE_CHECKING:
-    from raftlog.store.verify import Report
+lazy from raftlog.store.verify import Report, verify_directory
 
 NEXT_STEPS = (
     "`raftmq node repair` can replace damaged entries and bodies with copies from the other "
@@ -64,9 +61,6 @@ def verify(data_dir: str, as_json: bool) -> None:
 
 def build_report(path: Path) -> ReportShown:
     """Verify a data directory. Raise `StoreError` if it cannot currently be read."""
-    # Imported late, because other commands do not need LMDB.
-    from raftlog.store.verify import verify_directory
-
     try:
         report = verify_directory(path)
     except StoreCorrupt as error:

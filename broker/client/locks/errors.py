@@ -1,16 +1,13 @@
 """Builds lock errors whose messages state what is still held and what to do next."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from broker.client.locks.calls import Convert, LockCall
 from broker.errors import Deadlock, LockError, LockLost, LockTimeout, NotHolder, RaftMQError
 from broker.wire.locks import LockOutcome, Mode
 from broker.wire.secret_locks import masked_name
-
-if TYPE_CHECKING:
-    from broker.client.locks.calls import HeldLock, Key
-    from broker.wire.locks import LockView
+lazy from broker.client.locks.calls import HeldLock, Key
+lazy from broker.wire.locks import LockView
 
 type Participant = tuple[int, int, str, str, int, int]
 """A member of a deadlock cycle, as (session, agent, domain, name, mode, token). See `Deadlock`."""

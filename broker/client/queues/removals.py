@@ -4,14 +4,11 @@ A full cluster discards the removed tasks that no worker has finalized, in order
 """
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING
 
 from broker.client.queues.statuses import own_queues
 from broker.errors import AccessRefused
 from broker.wire.status import count_text
-
-if TYPE_CHECKING:
-    from broker.client.session.session import Session
+lazy from broker.client.session.session import Session
 
 
 class RemovalCheck:

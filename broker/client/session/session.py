@@ -17,6 +17,7 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple
+lazy from multiprocessing import parent_process, util
 
 import zmq
 
@@ -42,6 +43,8 @@ from broker.system.processes import pid_namespace
 from broker.version import __version__
 from broker.wire.metadata import SILENCE_GRACE
 from broker.wire.status import PID_NAMESPACE
+lazy from broker.client.session.tls_link import TlsLink
+lazy from broker.security.tls import TlsFiles, context_for
 
 CLOSE_S = 5.0
 _sessions: weakref.WeakSet[Session] = weakref.WeakSet()
@@ -346,10 +349,6 @@ def link_factory(
     """
     if not address.tls:
         return PlaintextLink if leaves_at_once else Link
-    # Imported lazily because the `ssl` module is slow to load.
-    from broker.client.session.tls_link import TlsLink
-    from broker.security.tls import TlsFiles, context_for
-
     trust = TlsFiles(address.ca, address.cert, address.key, decode_ca_data(address.ca_data))
     context_for(trust)
 
@@ -381,8 +380,6 @@ def _register_child_finalizer() -> None:
     global _child
     if "multiprocessing.util" not in sys.modules or _child == os.getpid():
         return
-    from multiprocessing import parent_process, util
-
     if parent_process() is not None:
         _child = os.getpid()
         util.Finalize(None, _at_exit, exitpriority=1)

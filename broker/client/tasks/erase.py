@@ -8,7 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import asdict
@@ -36,9 +36,7 @@ from broker.wire.erasure import ERASED_MAX, ChordCopy, Erasable, Remaining, Sour
 from broker.wire.phrases import Phrase
 from broker.wire.task_ends import FAILED, PROGRESS_KEY, RESULT_KEY, EndState, ResultPlace
 from broker.wire.tasks import TaskFilter
-
-if TYPE_CHECKING:
-    from broker.client.client import Client
+lazy from broker.client.client import Client
 
 STALLED_S: Final = 120.0
 """Maximum time to wait for the cluster to complete one batch."""

@@ -5,7 +5,7 @@ later runs of its task.
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -26,9 +26,7 @@ from broker.wire.task_ends import (
     is_failed_body,
 )
 from broker.wire.tasks import TaskFilter
-
-if TYPE_CHECKING:
-    from broker.client.client import Client
+lazy from broker.client.client import Client
 
 SEARCH_US: Final = 4000
 PASS_US: Final = 0.007

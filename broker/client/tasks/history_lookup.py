@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from broker.client.tasks.kept import note_id
 from broker.client.tasks.retry import read_retry_note
@@ -11,9 +11,7 @@ from broker.client.tasks.runs import TaskRun
 from broker.errors import Refused
 from broker.wire.task_ends import REQUEUE_ERRORS, RETRIABLE, STATE_NAMES
 from broker.wire.tasks import GoneWorker, HistoryGap, TaskFilter
-
-if TYPE_CHECKING:
-    from broker.client.client import Client
+lazy from broker.client.client import Client
 
 RUNS_MAX: Final = 100
 """Maximum number of runs to fetch for one task."""

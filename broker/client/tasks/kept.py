@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from uuid import UUID, uuid5
 
 import msgspec
@@ -39,9 +39,7 @@ from broker.wire.search_words import ADDRESS, searchable_text, words_of
 from broker.wire.status import QueueStatus
 from broker.wire.task_ends import CRASH_ERROR, EndState, TaskEnd, sanitize_name
 from broker.wire.tasks import EndedTask, TaskFilter, matches_task_name
-
-if TYPE_CHECKING:
-    from broker.client.client import Client
+lazy from broker.client.client import Client
 
 CLAIM_KEY: Final = "raftmq-again-kept-"
 CLAIM_TTL_S: Final = 366 * 86_400.0

@@ -1,7 +1,7 @@
 """Checks the errbacks and next steps of the dead letters that a bulk action sends again."""
 
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from broker.client.queues.selection import Action, ActionResult, Target, action_of, messages_by_id
 from broker.client.tasks import retry
@@ -17,9 +17,7 @@ from broker.task_model.links import Links, read_links
 from broker.wire.queues import LOST_OUTCOME, LOST_TASKS, PREVIEW_MAX, UNROUTABLE_TASKS, MessageView
 from broker.wire.retry_effects import RetryEffects
 from broker.wire.tasks import TaskFilter
-
-if TYPE_CHECKING:
-    from broker.client.client import Client
+lazy from broker.client.client import Client
 
 AFTER_ERRBACK: Final = "the task's errbacks have run or are unknown"
 CHAINED_PART: Final = (

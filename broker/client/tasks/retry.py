@@ -25,7 +25,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -63,9 +63,7 @@ from broker.wire.task_ends import (
 )
 from broker.wire.tasks import DAY_MS, AnnounceAgain, HistoryGap, TaskFilter
 from broker.wire.unique import CALLED_AT, UNIQUE
-
-if TYPE_CHECKING:
-    from broker.client.client import Client
+lazy from broker.client.client import Client
 
 RUNS_MAX: Final = 200_000
 """Maximum number of failed runs that one bulk retry can cover."""

@@ -4,7 +4,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from enum import Enum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from broker.client.session.checks import KEY_BYTES_MAX, chunked
 from broker.task_model.chord_keys import BODY, CHORD_KEY, OPEN, PREFIXED, REPAIR
@@ -17,9 +17,7 @@ from broker.task_model.links import (
 )
 from broker.wire.retry_effects import RetryEffects
 from broker.wire.status import count_text
-
-if TYPE_CHECKING:
-    from broker.client.client import Client
+lazy from broker.client.client import Client
 
 NAMES_MAX: Final = 20
 """Maximum number of errbacks, of steps and of warnings that are listed."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from broker.client.queues.messages import Found
 from broker.client.queues.selection import messages_by_id
@@ -11,9 +11,7 @@ from broker.errors import Refused
 from broker.task_model import status
 from broker.task_model.status import Source, Status
 from broker.wire.queues import MessageView
-
-if TYPE_CHECKING:
-    from broker.client.client import Client
+lazy from broker.client.client import Client
 
 _UNFINISHED: Final = (Status.RUNNING, Status.RESERVED, Status.QUEUED, Status.SCHEDULED)
 

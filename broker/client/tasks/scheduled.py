@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from heapq import merge
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -14,9 +14,7 @@ from broker.task_model.dead_letters import QueueUse
 from broker.task_model.headers import eta_ms
 from broker.task_model.status import Status, message_evidence
 from broker.wire.queues import LIMIT_MAX, MessageView
-
-if TYPE_CHECKING:
-    from broker.client.client import Client
+lazy from broker.client.client import Client
 
 
 def by_due_time(

@@ -8,7 +8,7 @@ import time
 from contextlib import suppress
 from functools import cached_property
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from broker.client.queues.statuses import own_queues
 from broker.client.tasks.gaps import SLACK_MS, complete_since
@@ -16,9 +16,7 @@ from broker.errors import Refused
 from broker.wire.queues import MessageView, Reason
 from broker.wire.task_ends import FAILED, EndState, sanitize_name
 from broker.wire.tasks import TaskFilter
-
-if TYPE_CHECKING:
-    from broker.client.client import Client
+lazy from broker.client.client import Client
 
 ENDS_MAX: Final = 200_000
 """Maximum number of failed and removed tasks that are read. With more, all count as finalized."""

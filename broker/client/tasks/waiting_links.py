@@ -2,7 +2,6 @@
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING
 
 from broker.client.queues.messages import Found
 from broker.client.tasks.kept import is_kept
@@ -13,9 +12,7 @@ from broker.task_model.links import UNKNOWN_LINKS, Links, read_links
 from broker.wire.live_tasks import ROWS_MAX, LiveFilter, Stage
 from broker.wire.queues import PREVIEW_MAX
 from broker.wire.task_ends import sanitize_name
-
-if TYPE_CHECKING:
-    from broker.client.client import Client
+lazy from broker.client.client import Client
 
 
 class WaitingLinks:

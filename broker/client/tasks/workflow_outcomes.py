@@ -1,12 +1,10 @@
 """Finds the workflows that still have a task in the queues."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from broker.wire.live_tasks import LiveFilter, Stage
-
-if TYPE_CHECKING:
-    from broker.client.client import Client
+lazy from broker.client.client import Client
 
 SCANNED_MAX: Final = 2000
 SEARCHED_MAX: Final = 100_000

@@ -7,6 +7,7 @@ from typing import Any, Final
 from celery import bootsteps
 
 from kombu_transport.runtime.which_broker import is_raftmq_app
+lazy from broker.system.background import daemon_thread
 
 logger = logging.getLogger(__name__)
 
@@ -27,8 +28,6 @@ class ChordThread(bootsteps.StartStopStep):
         return is_raftmq_app(worker.app)
 
     def start(self, worker: Any) -> None:
-        from broker.system.background import daemon_thread  # other brokers must not import it
-
         if getattr(backend := worker.app.backend, "sweep_period", 0):
             daemon_thread(lambda: self._run(backend), "raftmq-chords").start()
 

@@ -7,6 +7,8 @@ from typing import Any, Final
 from celery import bootsteps
 
 from kombu_transport.runtime.which_broker import is_raftmq_app
+lazy from broker.system.background import daemon_thread
+lazy from kombu_transport.outbox.sweeper import Sweeper
 
 STOP_TIMEOUT_S: Final = 5.0
 DJANGO_LABEL: Final = "raftmq_outbox"
@@ -32,13 +34,9 @@ class OutboxThread(bootsteps.StartStopStep):
 
     def create(self, worker: Any) -> None:
         """Raise `ConfigError` if an option is invalid, before the worker starts."""
-        from kombu_transport.outbox.sweeper import Sweeper
-
         self._sweeper = Sweeper(worker.app)
 
     def start(self, worker: Any) -> None:
-        from broker.system.background import daemon_thread  # other brokers must not import it
-
         self._thread = daemon_thread(self._sweeper.run, "raftmq-outbox")
         self._thread.start()
 

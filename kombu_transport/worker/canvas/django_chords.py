@@ -16,6 +16,8 @@ from uuid import NAMESPACE_OID, uuid5
 
 from celery import maybe_signature, states
 from celery.result import GroupResult, ResultSet
+lazy from django.db import router
+lazy from django.db.models import F
 
 from kombu_transport.publishing.chord_sends import IS_POLLED
 from kombu_transport.publishing.steps import Steps
@@ -74,8 +76,6 @@ def reading_primary(backend: Any) -> Any:
     """Return a backend that reads results where it writes them, because a replica can lag."""
     if (model := getattr(backend, "TaskModel", None)) is None:
         return backend
-    from django.db import router
-
     if not router.routers:
         return backend
     manager = model._default_manager.db_manager(router.db_for_write(model))
@@ -95,7 +95,6 @@ class _Model:
 
 
 def _counters() -> Any:
-    from django.db import router
     from django_celery_results.models import ChordCounter
 
     return ChordCounter.objects.using(router.db_for_write(ChordCounter))
@@ -103,7 +102,6 @@ def _counters() -> Any:
 
 def _count(backend: Any, request: Any) -> bool:
     """Count a part and finish its chord if that is due. Return False if there is no counter."""
-    from django.db.models import F
     from django_celery_results.backends.database import trigger_callback
 
     waiting = _counters().filter(group_id=request.group)

@@ -34,6 +34,7 @@ from kombu_transport.worker.failures.dead_letters import (
     keeps_failed,
 )
 from kombu_transport.worker.step_keys import call_of_kept, continued_call
+lazy from broker.client.tasks.retry import record_kept
 
 TIMEOUT_S: Final = 5.0
 NOT_CONSUMABLE: Final = (
@@ -105,8 +106,6 @@ def _remove_earlier_messages(message: Message, call: str) -> None:
 
 def note_kept(message: Message) -> None:
     """Have bulk retries skip a lost task once an operator removes its dead letter."""
-    from broker.client.tasks.retry import record_kept  # late, to keep startup fast
-
     record_kept(message.client, str(message.headers.get("id")), TIMEOUT_S)
 
 

@@ -41,6 +41,7 @@ from kombu_transport.worker.outcome.facts import CONTINUED
 from kombu_transport.worker.outcome.late_runs import FINISHED_LATE, remove_kept
 from kombu_transport.worker.outcome.unsent_steps import abilities_of
 from kombu_transport.worker.step_keys import call_of_kept
+lazy from broker.client.tasks.kept import read_contents
 
 logger = logging.getLogger(__name__)
 
@@ -220,7 +221,6 @@ def _remove_finished(app: Any, runs: list[_Run], recorded: set[_Run], client: Cl
 
 def _remove_after_repair(task: Any, client: Client, kept: MessageView) -> None:
     """Remove a task whose run has continued, as soon as no chord needs its late result."""
-    from broker.client.tasks.kept import read_contents  # late, to keep startup fast
 
     def remove(client: Client) -> None:
         if client.remove_messages(LOST_TASKS, [kept.id]):

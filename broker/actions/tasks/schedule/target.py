@@ -21,6 +21,8 @@ from broker.client.schedules import (
 from broker.errors import Code, ConfigError, refusal
 from broker.health.text import list_text
 from broker.wire.status import excerpt
+lazy from kombu_transport.beat.timing import upcoming_us
+lazy from kombu_transport.beat.validation import check_entry_name
 
 NEXT_RUNS: Final = 3
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -34,8 +36,6 @@ class Target:
     """
 
     def __init__(self, client: Client, application: str, name: str) -> None:
-        from kombu_transport.beat.validation import check_entry_name
-
         self._client, self.name = client, check_entry_name(name)
         self.application = application or _only_application(client)
         self.store = ScheduleStore(client, self.application)
@@ -69,8 +69,6 @@ class Target:
 
     def next_runs_ms(self) -> list[int]:
         """Return the next `NEXT_RUNS` times at which the stored entry is sent."""
-        from kombu_transport.beat.timing import upcoming_us
-
         entry = self.store.get(self.name)
         if not isinstance(entry, Entry):
             return []

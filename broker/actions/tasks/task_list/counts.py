@@ -7,7 +7,7 @@ as bounds if it does not finish in time.
 import time
 from collections import Counter
 from functools import cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -20,9 +20,7 @@ from broker.actions.times import now_ms
 from broker.wire.live_tasks import LiveFilter, ScannedTasks, Stage
 from broker.wire.task_ends import FAILED, EndState
 from broker.wire.tasks import COARSE_MS, SPANS_MS, TaskFilter, matches_task_name
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 RUNS_MAX: Final = 500
 """Maximum number of finished runs that are counted by searching a long history."""

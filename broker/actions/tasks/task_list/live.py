@@ -5,7 +5,7 @@ A cursor starts with its part, followed by a `position_of` or by the cursor of a
 
 import time
 from functools import cached_property
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -23,9 +23,7 @@ from broker.actions.tasks.task_list.time_limits import time_limit_s
 from broker.actions.tasks.task_list.views import ListedTask, TaskListPage
 from broker.errors import ConfigError
 from broker.wire.live_tasks import CURSOR_WIDTH, LiveFilter, Stage
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
 
 ON_WORKERS: Final = 0
 IN_QUEUES: Final = 1

@@ -1,7 +1,7 @@
 """Lists the tasks that have been delivered to workers."""
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from zlib import crc32
 
 from msgspec.structs import replace
@@ -25,9 +25,8 @@ from broker.wire.live_tasks import (
     LiveTask,
 )
 from broker.wire.running_tasks import hung_runs
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
+lazy from broker.client.tasks.status_context import scan_in_flight
 
 _FINAL_STATES: Final = {
     EXPIRED: (REVOKED, EXPIRED),
@@ -49,9 +48,6 @@ class OnWorkers(NamedTuple):
 
 def read_on_workers(client: Client, wanted: LiveFilter, worker: str = "") -> OnWorkers:
     """Return the matching in-flight tasks. `worker` selects those of one worker."""
-    # Imported late to keep startup fast for commands that do not need the client.
-    from broker.client.tasks.status_context import scan_in_flight
-
     scan = scan_in_flight(client, wanted)
     by_session: dict[int, list[LiveTask]] = {}
     for row in scan.rows:

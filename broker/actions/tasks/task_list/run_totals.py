@@ -13,16 +13,14 @@ from array import array
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import compress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from broker.actions.times import now_ms
 from broker.wire.task_counts import unpack_states
 from broker.wire.task_ends import FAILED, EndState
 from broker.wire.tasks import COARSE_MS, FINE_MS, SPANS_MS
-
-if TYPE_CHECKING:
-    from broker.client import Client
-    from broker.client.tasks.calls import Tasks
+lazy from broker.client import Client
+lazy from broker.client.tasks.calls import Tasks
 
 SETTLED_MS: Final = 300_000
 """Time after its end from which a slice is cached. It allows for differences between clocks."""

@@ -2,7 +2,7 @@
 
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -12,9 +12,8 @@ from broker.task_model.progress import call_of, decode_checkpoint, progress_of
 from broker.task_model.status import is_custom
 from broker.task_model.task_json import UNREADABLE, decode_task_json
 from broker.wire.task_ends import PROGRESS_KEY, RESULT_KEY, truncate_text
-
-if TYPE_CHECKING:
-    from broker.client import Client
+lazy from broker.client import Client
+lazy from broker.client.session.checks import KEY_BYTES_MAX
 
 BATCH: Final = 10
 READ_BYTES_MAX: Final = 4 << 20
@@ -25,8 +24,6 @@ STATE_MAX: Final = 40
 
 def with_progress(client: Client, page: TaskListPage) -> TaskListPage:
     """Return the page with progress. The list stays available if the result store is not."""
-    from broker.client.session.checks import KEY_BYTES_MAX  # the client slows every command
-
     tasks: list[ListedTask] = []
     size, ends = 0, time.monotonic() + READ_S
     with suppress(RaftMQError):
