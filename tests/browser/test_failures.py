@@ -14,8 +14,8 @@ import pytest
 from broker.client import Client
 from tests.browser.conftest import Open
 from tests.browser.pages import hide, settle
-from tests.end_to_end.disks import fill_disk, small
 from tests.end_to_end.operations import publish
+from tests.end_to_end.storage.disks import fill_disk, small
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.browser

@@ -4,7 +4,7 @@ import pytest
 
 from broker.client import Client
 from tests.browser.conftest import Open
-from tests.end_to_end.tenants import fill
+from tests.end_to_end.queues.tenants import fill
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.browser

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from tests.bench.size import contents
-from tests.bench.size.dashboards import PAGES
+from benchmarks.size import contents
+from benchmarks.size.dashboards import PAGES
 from tests.support.cluster import eventually
 
 ONCE = ("/me", "/overview")

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import raftmq
-from tests.project.site.manual import ROOT, SITE
+from docgen.site.manual import ROOT, SITE
 
 pytestmark = pytest.mark.browser
 

@@ -8,7 +8,7 @@ from broker.client import Client, Content
 from broker.health.rules import UNCONSUMED_S
 from broker.wire.task_ends import EndState
 from tests.browser.conftest import Open
-from tests.end_to_end.tenants import LATER, fill, ready_by_key, record_runs
+from tests.end_to_end.queues.tenants import LATER, fill, ready_by_key, record_runs
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.browser

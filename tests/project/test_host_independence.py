@@ -12,7 +12,7 @@ from broker.system.process_limits import memory_limit
 from broker.testing import node_process
 from broker.wire.pressure import DISK, MEMORY
 from broker.wire.status import decode_status
-from tests.end_to_end.stalls import slow_down, stalling_cluster
+from tests.end_to_end.storage.stalls import slow_down, stalling_cluster
 from tests.support.cluster import READY_S, Cluster, ClusterNode, eventually, python_environment
 from tests.support.host import real_readings, usable_cores
 

@@ -99,9 +99,9 @@ def test_demo_installs_only_the_product(tmp_path):
 @pytest.mark.parametrize(
     ("words", "command"),
     [
-        (["bench"], "tests.bench"),
-        (["bench", "NAME=task-list", "ARGS=--help"], "tests.bench.task_list --help"),
-        (["bench-crowd", "CROWD=--clients 9"], "tests.bench.crowd --clients 9"),
+        (["bench"], "benchmarks"),
+        (["bench", "NAME=task-list", "ARGS=--help"], "benchmarks.task_list --help"),
+        (["bench-crowd", "CROWD=--clients 9"], "benchmarks.crowd --clients 9"),
         (["chaos-locks", "CHAOS_S=9"], "tests.chaos locks --seconds 9"),
     ],
 )

@@ -13,7 +13,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PRODUCT = ("broker", "kombu_transport", "raftlog", "raftmq", "deploy", "examples")
-DEVELOPMENT = (*PRODUCT, "tests", ".ci", ".github")
+DEVELOPMENT = (*PRODUCT, "tests", "benchmarks", "docgen", ".ci", ".github")
 PAGES = {
     str(page.relative_to(ROOT)): page.read_text()
     for page in sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])

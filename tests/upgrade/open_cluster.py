@@ -9,7 +9,7 @@ import shlex
 import sys
 from pathlib import Path
 
-from tests.end_to_end.exposed_node import REMOTE, refusal_of
+from tests.end_to_end.security.exposed_node import REMOTE, refusal_of
 from tests.support.warm_start import Starter
 from tests.upgrade.deployed import service
 from tests.upgrade.earlier import MixedVersionCluster

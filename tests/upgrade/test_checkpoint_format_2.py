@@ -14,7 +14,7 @@ import pytest
 from broker.client import Client, TaskFilter, erase_runs
 from broker.core.shard.machine import format_of
 from broker.wire.task_ends import RESULT_KEY, EndState, TaskEnd
-from tests.end_to_end.disks import erase, open_store, places_of
+from tests.end_to_end.storage.disks import erase, open_store, places_of
 from tests.support.archives import open_archive
 from tests.support.cluster import Cluster, eventually
 from tests.upgrade.earlier import MixedVersionCluster, check_out

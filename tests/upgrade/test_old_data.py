@@ -19,7 +19,7 @@ from broker.core.shard.opening import new_machine
 from broker.server.services import MACHINES
 from broker.services.queues.machine import QueueMachine
 from kombu_transport import schedules
-from tests.end_to_end.disks import open_store, resume
+from tests.end_to_end.storage.disks import open_store, resume
 from tests.support.archives import open_archive
 from tests.support.cluster import Cluster, eventually
 from tests.support.commands import raftmq

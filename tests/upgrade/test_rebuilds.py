@@ -5,8 +5,14 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.celery_load import celery_load
-from tests.end_to_end.members import done
-from tests.end_to_end.rebuilds import FAULTS, fail_in_turn, start_from, take_snapshot, wait_rebuilt
+from tests.end_to_end.cluster.members import done
+from tests.end_to_end.storage.rebuilds import (
+    FAULTS,
+    fail_in_turn,
+    start_from,
+    take_snapshot,
+    wait_rebuilt,
+)
 from tests.upgrade.earlier import V0_2, MixedVersionCluster, NoHistory, check_out
 from tests.upgrade.rolling import replace
 

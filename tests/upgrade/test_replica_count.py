@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.celery_load import celery_load
-from tests.end_to_end.members import done, raftmq
-from tests.end_to_end.replicas import survive, voters_of, wait_replicas
+from tests.end_to_end.cluster.members import done, raftmq
+from tests.end_to_end.cluster.replicas import survive, voters_of, wait_replicas
 from tests.upgrade.earlier import V0_2, MixedVersionCluster, NoHistory, check_out
 from tests.upgrade.rolling import replace
 

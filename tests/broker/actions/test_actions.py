@@ -28,7 +28,7 @@ from broker.http.action_endpoints import endpoint
 from broker.http.auditing import RECORDS
 from broker.http.responses import BadRequest
 from broker.wire.access import Role
-from tests.project.reference.pages import endpoints
+from docgen.reference.pages import endpoints
 
 
 class PaintQueue(Action):

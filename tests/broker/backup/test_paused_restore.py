@@ -18,7 +18,7 @@ from broker.wire.settings import QueueSettings
 from tests.broker.backup.support import restore_cluster, take_backup
 from tests.broker.services.history.task_cluster import HOUR_MS, Worker
 from tests.broker.services.queues.clusters import RemovalCluster
-from tests.end_to_end.disks import open_store
+from tests.end_to_end.storage.disks import open_store
 
 ID = "0123456789abcdef"
 UUID = "3f2a1c00-52f4-4c1b-8d3e-7f60a94be215"

@@ -15,7 +15,7 @@ from broker.cli import cli
 from broker.cli.root import SECTIONS
 from broker.client import Client, TaskFilter
 from tests.end_to_end.queries import LIMIT_S
-from tests.end_to_end.shop_app import FOLDER
+from tests.end_to_end.tasks.shop_app import FOLDER
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import entry_points_installed, python_path
@@ -134,7 +134,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
                 name="w1",
                 queue="celery",
                 pool="solo",
-                application="tests.end_to_end.shop_app",
+                application="tests.end_to_end.tasks.shop_app",
                 environment={FOLDER: str(folder), **python_path(folder / "installed")},
             ) as worker,
         ):

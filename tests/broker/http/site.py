@@ -20,9 +20,9 @@ from broker.http.responses import response
 from broker.http.routes import routes
 from broker.security.credentials import Secret
 from broker.server.web_users import WebUsers
+from docgen.reference.pages import endpoints
 from tests.broker.auth_cluster import KEY, AuthCluster
 from tests.broker.http.fake_engine import View
-from tests.project.reference.pages import endpoints
 
 FILLED = {
     "app": "shop",

@@ -4,8 +4,8 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 
+from benchmarks.size.contents import BACKLOG, WAIT_S, WAITING, declare, publish, send_all, task_id
 from broker.client import Client
-from tests.bench.size.contents import BACKLOG, WAIT_S, WAITING, declare, publish, send_all, task_id
 from tests.chaos.combined.app import MAIN
 
 DISK_BYTES_PER_TASK = 2000

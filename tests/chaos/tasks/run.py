@@ -10,8 +10,8 @@ from pathlib import Path
 
 from celery import Celery
 
+from benchmarks.redis_server import redis_server
 from broker.client import Client
-from tests.bench.redis_server import redis_server
 from tests.chaos.kept import kept_tasks
 from tests.chaos.log import now_ms
 from tests.chaos.report import counts

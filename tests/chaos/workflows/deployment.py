@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 from celery import Celery
 
+from benchmarks.redis_server import redis_server
 from broker.client import Client
-from tests.bench.redis_server import redis_server
 from tests.chaos.workflows.canvas import PARKING, QUEUES
 from tests.chaos.workflows.options import Options
 from tests.chaos.workflows.plan import Workflow

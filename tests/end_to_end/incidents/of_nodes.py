@@ -12,11 +12,11 @@ import pytest
 
 from broker.errors import ResourceExhausted
 from broker.wire.placement import shard_of
-from tests.end_to_end import stalls
-from tests.end_to_end.disks import fill_disk, flip_a_bit, small
 from tests.end_to_end.incidents.deployment import DAY, HOUR, MINUTE, WAIT_S
 from tests.end_to_end.incidents.shifted_clock import FAULT, ShiftedClock
-from tests.end_to_end.rebuilds import (
+from tests.end_to_end.storage import stalls
+from tests.end_to_end.storage.disks import fill_disk, flip_a_bit, small
+from tests.end_to_end.storage.rebuilds import (
     request_rebuild,
     start_from,
     take_snapshot,
@@ -316,7 +316,7 @@ def corrupted_single_node(site):
 
 
 def with_faulty_state_machine(site):
-    site.modules["n3"] = "tests.end_to_end.odd_node"
+    site.modules["n3"] = "tests.end_to_end.storage.odd_node"
 
 
 def diverged_replica(site):

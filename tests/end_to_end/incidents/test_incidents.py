@@ -11,11 +11,11 @@ import pytest
 from broker.config import variable
 from broker.health.observations import RULES_BY_NAME
 from broker.health.sections import help_for
+from tests.end_to_end.cluster.members import wait_settled
 from tests.end_to_end.incidents import channels
 from tests.end_to_end.incidents.deployment import WAIT_S, Deployment
 from tests.end_to_end.incidents.healthy_day import CHECK_MS, healthy_day
 from tests.end_to_end.incidents.table import INCIDENTS, OUTAGE, REGULAR, Incident
-from tests.end_to_end.members import wait_settled
 from tests.support.celery_worker import WORKERS
 from tests.support.cluster import NODES, READY_S, ROOT, eventually, python_environment
 

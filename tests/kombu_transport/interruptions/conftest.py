@@ -1,6 +1,6 @@
 import pytest
 
-from tests.bench.redis_server import redis_is_installed, redis_server
+from benchmarks.redis_server import redis_is_installed, redis_server
 from tests.kombu_transport.interruptions.site import Site
 
 

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 from celery import chord
 
-from tests.bench.redis_server import listens
+from benchmarks.redis_server import listens
 from tests.kombu_transport.interruptions.crashes import FAST, SHORT, crash, wait_until_idle
 from tests.kombu_transport.interruptions.site import WAIT_S, call
 from tests.support.cluster import eventually, free_port

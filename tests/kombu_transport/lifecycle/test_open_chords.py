@@ -21,7 +21,7 @@ from broker.wire.features import NEWEST
 from broker.wire.results import ListChords
 from kombu_transport.results.abandoned_chords import ChordSweep
 from kombu_transport.results.chord_watch import ChordWatch
-from tests.end_to_end.disks import restored, resume
+from tests.end_to_end.storage.disks import restored, resume
 from tests.kombu_transport.lifecycle.support import WAIT_S, define, echo
 from tests.kombu_transport.results.support import Request
 from tests.support.cluster import Cluster, eventually

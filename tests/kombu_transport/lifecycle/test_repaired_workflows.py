@@ -5,9 +5,9 @@ import threading
 import pytest
 from celery import chord, group
 
+from benchmarks.redis_server import redis_is_installed, redis_server
 from broker.actions.tasks.retry_many import RunAgain
 from broker.client import TaskFilter, run_again
-from tests.bench.redis_server import redis_is_installed, redis_server
 from tests.kombu_transport.lifecycle.failing_chord import Orders, failures
 from tests.kombu_transport.lifecycle.support import WAIT_S
 from tests.support.cluster import eventually

@@ -12,12 +12,12 @@ from celery.worker import state as worker_state
 from celery.worker.request import Request
 from kombu import Message
 
+from benchmarks.redis_server import redis_is_installed, redis_server
 from broker.client import Client, TaskFilter
 from broker.wire.queues import task_key
 from kombu_transport import is_cancelled, safe_defaults
 from kombu_transport.runtime import shared_memory
 from kombu_transport.worker.cancellation import REVOKED_TASKS_MAX, mark_keys_revoked, mark_revoked
-from tests.bench.redis_server import redis_is_installed, redis_server
 from tests.kombu_transport.interruptions.site import WAIT_S, Site
 from tests.kombu_transport.results.support import app_on_cluster, early_ack_worker
 from tests.support import results_app as tasks

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.members import done, wait_settled
+from tests.end_to_end.cluster.members import done, wait_settled
 from tests.support.cluster import Cluster, eventually, python_environment
 
 pytestmark = pytest.mark.slow

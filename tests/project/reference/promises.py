@@ -27,18 +27,18 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         ],
         "a task is on at least two disks when `delay()` returns": [
             "tests/simulation/test_levels.py::test_invariants_hold_under_faults",
-            "tests/end_to_end/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
+            "tests/end_to_end/failover/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
             "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
             "tests/simulation/test_simulation.py::test_detects_commit_without_quorum",
-            "tests/end_to_end/test_disk_error.py::test_disk_error_stops_node_without_confirming_failed_write",
+            "tests/end_to_end/storage/test_disk_error.py::test_disk_error_stops_node_without_confirming_failed_write",
         ],
         "any one node can fail without stopping your workers": [
-            "tests/end_to_end/test_long_tasks.py::test_long_task_survives_restart_or_loss_of_node_serving_its_worker",
+            "tests/end_to_end/failover/test_long_tasks.py::test_long_task_survives_restart_or_loss_of_node_serving_its_worker",
             "tests/kombu_transport/results/test_failover.py::test_get_and_chord_survive_node_failures",
         ],
         "A node whose disk is lost or damaged [rebuilds itself]": [
             "tests/simulation/test_levels.py::test_invariants_hold_under_faults",
-            "tests/end_to_end/test_rebuilds.py::test_each_node_in_turn_is_rebuilt_without_a_command",
+            "tests/end_to_end/storage/test_rebuilds.py::test_each_node_in_turn_is_rebuilt_without_a_command",
         ],
         "A task that is lost with its worker fails, and is [kept]": [
             "tests/kombu_transport/worker/failures/test_kept_tasks.py::test_task_of_ended_worker_fails_and_is_kept",
@@ -52,19 +52,19 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/app/test_resumable.py::test_chord_part_survives_five_deploys_a_kill_and_a_leader_change",
         ],
         "also runs on [a single server]": [
-            "tests/end_to_end/test_growth.py::test_cluster_grows_from_one_node_to_three_and_back_under_load",
+            "tests/end_to_end/cluster/test_growth.py::test_cluster_grows_from_one_node_to_three_and_back_under_load",
         ],
         "kill a node under load and count the lost tasks": [
-            "tests/end_to_end/test_demo.py::test_demo_loses_no_task_and_runs_none_twice",
+            "tests/end_to_end/cli/test_demo.py::test_demo_loses_no_task_and_runs_none_twice",
         ],
         "start a local three-node cluster": [
-            "tests/end_to_end/test_cli.py::test_dev_cluster_serves_until_interrupted",
+            "tests/end_to_end/cli/test_cli.py::test_dev_cluster_serves_until_interrupted",
         ],
         "uvx --from git+URL raftmq demo": [
-            "tests/end_to_end/test_readme.py::test_demo_runs_from_git_url",
+            "tests/end_to_end/guides/test_readme.py::test_demo_runs_from_git_url",
         ],
         "It prints `5`": [
-            "tests/end_to_end/test_readme.py::test_readme_example_prints_the_sum",
+            "tests/end_to_end/guides/test_readme.py::test_readme_example_prints_the_sum",
         ],
         "the others take over within about two seconds": [
             "tests/broker/core/cluster/test_idle.py::test_silent_leader_in_idle_cluster_is_replaced",
@@ -72,20 +72,20 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         "no confirmed task or result is lost": [
             "tests/chaos/combined/test_combined.py::test_features_keep_their_promises_together_under_faults",
             "tests/kombu_transport/results/test_failover.py::test_get_and_chord_survive_node_failures",
-            "tests/end_to_end/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
-            "tests/end_to_end/test_results.py::test_final_results_persist_and_reach_watchers_while_nodes_are_killed",
+            "tests/end_to_end/failover/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
+            "tests/end_to_end/tasks/test_results.py::test_final_results_persist_and_reach_watchers_while_nodes_are_killed",
         ],
         "pause for about 5 s": [
             "tests/broker/client/session/test_wakeups.py::test_client_leaves_silent_node_after_three_and_a_half_seconds",
             "tests/broker/test_failure_guarantees.py::test_subscriber_lost_with_its_node_blocks_publisher_at_most_five_seconds",
         ],
         "A task is not redelivered just because it runs": [
-            "tests/end_to_end/test_long_tasks.py::test_long_task_survives_tcp_connection_reset",
-            "tests/end_to_end/test_long_tasks.py::test_long_task_survives_repeated_leader_failover",
+            "tests/end_to_end/failover/test_long_tasks.py::test_long_task_survives_tcp_connection_reset",
+            "tests/end_to_end/failover/test_long_tasks.py::test_long_task_survives_repeated_leader_failover",
         ],
         "Tasks with an ETA wait on disk instead of in worker memory": [
             "tests/kombu_transport/test_eta.py::test_scheduled_tasks_use_no_worker_memory_or_prefetch_slot",
-            "tests/end_to_end/test_dead_letters.py::test_etas_and_ttls_survive_full_cluster_restart",
+            "tests/end_to_end/queues/test_dead_letters.py::test_etas_and_ttls_survive_full_cluster_restart",
         ],
         "never starts a task twice by itself": [
             "tests/kombu_transport/worker/failures/test_kept_tasks.py::test_task_of_killed_process_fails_and_is_kept",
@@ -151,19 +151,19 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/worker/deploys/test_declining.py::test_paused_task_waits_and_resumes_at_given_rate",
         ],
         "reports failing and hung tasks": [
-            "tests/end_to_end/test_webhooks.py::test_hung_and_failing_tasks_are_reported",
+            "tests/end_to_end/monitoring/test_webhooks.py::test_hung_and_failing_tasks_are_reported",
             "tests/broker/health/test_announcements.py::test_every_subject_has_its_own_warning_without_personal_data",
             "tests/broker/health/test_hung_tasks.py::test_warning_keeps_its_identity_while_runs_change",
-            "tests/end_to_end/test_webhooks.py::test_warning_is_reported_once_across_failover_and_restart",
+            "tests/end_to_end/monitoring/test_webhooks.py::test_warning_is_reported_once_across_failover_and_restart",
         ],
         "`raftmq task failures` groups failures by cause": [
-            "tests/end_to_end/test_history.py::test_failures_are_filtered_by_deploy_marker",
+            "tests/end_to_end/tasks/test_history.py::test_failures_are_filtered_by_deploy_marker",
         ],
         "`raftmq task retry` runs them again": [
-            "tests/end_to_end/test_history.py::test_concurrent_retries_run_each_failed_task_once",
+            "tests/end_to_end/tasks/test_history.py::test_concurrent_retries_run_each_failed_task_once",
         ],
         "serves a dashboard": [
-            "tests/end_to_end/test_readme.py::test_every_node_serves_the_dashboard",
+            "tests/end_to_end/guides/test_readme.py::test_every_node_serves_the_dashboard",
             "tests/broker/http/test_files.py::test_index_serves_html_to_browsers_and_json_to_others",
         ],
         "a highly available scheduler": [
@@ -171,8 +171,8 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/beat/test_failover.py::test_each_run_is_sent_once_despite_node_failure",
         ],
         "distributed locks and a consistent cache": [
-            "tests/end_to_end/test_locks.py::test_holders_and_waiters_survive_leader_failover",
-            "tests/end_to_end/test_cache.py::test_cached_copies_stay_consistent_across_leader_failover",
+            "tests/end_to_end/locks/test_locks.py::test_holders_and_waiters_survive_leader_failover",
+            "tests/end_to_end/cache/test_cache.py::test_cached_copies_stay_consistent_across_leader_failover",
             "tests/chaos/test_chaos.py::test_locks_stay_safe_while_nodes_and_holders_are_killed_and_stopped",
             "tests/chaos/cache/test_cache.py::test_no_stale_reads_while_nodes_and_clients_are_killed_and_stopped",
         ],
@@ -217,25 +217,25 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         ],
         "it survives the loss of one node": [
             "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
-            "tests/end_to_end/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
-            "tests/end_to_end/test_snapshots.py::test_replacement_node_receives_all_data_by_snapshot",
+            "tests/end_to_end/failover/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
+            "tests/end_to_end/cluster/test_snapshots.py::test_replacement_node_receives_all_data_by_snapshot",
         ],
         "So do results, chords, scheduled messages, dead letters, deduplication IDs": [
-            "tests/end_to_end/test_results.py::test_final_results_persist_and_reach_watchers_while_nodes_are_killed",
+            "tests/end_to_end/tasks/test_results.py::test_final_results_persist_and_reach_watchers_while_nodes_are_killed",
             "tests/kombu_transport/results/test_failover.py::test_get_and_chord_survive_node_failures",
-            "tests/end_to_end/test_dead_letters.py::test_etas_and_ttls_survive_full_cluster_restart",
-            "tests/end_to_end/test_dead_letters.py::test_dead_letters_arrive_exactly_once_while_leaders_are_killed",
+            "tests/end_to_end/queues/test_dead_letters.py::test_etas_and_ttls_survive_full_cluster_restart",
+            "tests/end_to_end/queues/test_dead_letters.py::test_dead_letters_arrive_exactly_once_while_leaders_are_killed",
             "tests/broker/core/sessions/test_idempotency.py::test_deduplication_ids_survive_snapshot_restore",
         ],
         "exchanges, bindings, policies, locks and cached values": [
-            "tests/end_to_end/test_backup.py::test_cluster_is_restored_from_backup_and_from_last_surviving_disk",
+            "tests/end_to_end/backups/test_backup.py::test_cluster_is_restored_from_backup_and_from_last_surviving_disk",
             "tests/upgrade/test_cluster_directories.py::test_bindings_priorities_policies_and_deduplication_still_apply",
-            "tests/end_to_end/test_locks.py::test_holders_and_waiters_survive_leader_failover",
-            "tests/end_to_end/test_cache.py::test_cached_copies_stay_consistent_across_leader_failover",
+            "tests/end_to_end/locks/test_locks.py::test_holders_and_waiters_survive_leader_failover",
+            "tests/end_to_end/cache/test_cache.py::test_cached_copies_stay_consistent_across_leader_failover",
         ],
         "redelivered only if its consumer requeues it or loses its session": [
             "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
-            "tests/end_to_end/test_sessions.py::test_in_flight_deliveries_survive_loss_of_clients_node",
+            "tests/end_to_end/failover/test_sessions.py::test_in_flight_deliveries_survive_loss_of_clients_node",
         ],
         "An exclusive lock has one valid holder at a time": [
             "tests/simulation/locks/test_locks.py::test_lock_invariants_hold_under_faults",
@@ -243,21 +243,21 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         ],
         "the cache returns only current values": [
             "tests/chaos/cache/test_cache.py::test_no_stale_reads_while_nodes_and_clients_are_killed_and_stopped",
-            "tests/end_to_end/test_cache.py::test_write_waits_for_lease_of_suspended_reader_to_prevent_stale_read",
+            "tests/end_to_end/cache/test_cache.py::test_write_waits_for_lease_of_suspended_reader_to_prevent_stale_read",
         ],
         "A node crashes or stops responding": [
-            "tests/end_to_end/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
-            "tests/end_to_end/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
+            "tests/end_to_end/failover/test_failures.py::test_killed_node_causes_no_loss_or_duplicates",
+            "tests/end_to_end/failover/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
         ],
         "A third node relays after 2 to 3 s": [
             "tests/broker/core/cluster/test_detours.py::test_client_keeps_working_when_link_to_queue_leader_is_down",
         ],
         "Nothing is redelivered": [
-            "tests/end_to_end/test_sessions.py::test_in_flight_deliveries_survive_loss_of_clients_node",
-            "tests/end_to_end/test_long_tasks.py::test_long_task_survives_tcp_connection_reset",
+            "tests/end_to_end/failover/test_sessions.py::test_in_flight_deliveries_survive_loss_of_clients_node",
+            "tests/end_to_end/failover/test_long_tasks.py::test_long_task_survives_tcp_connection_reset",
         ],
         "Its messages are redelivered | Deleted": [
-            "tests/end_to_end/test_sessions.py::test_messages_are_requeued_on_close_or_after_grace_period",
+            "tests/end_to_end/failover/test_sessions.py::test_messages_are_requeued_on_close_or_after_grace_period",
             "tests/broker/core/metadata/test_sessions.py::test_exclusive_queues_are_deleted_with_their_session",
         ],
         "Nothing is confirmed until one returns": [
@@ -280,19 +280,19 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/broker/test_failure_guarantees.py::test_crash_empties_only_exclusive_queues_of_that_node",
         ],
         "The cluster recovers on restart": [
-            "tests/end_to_end/test_failures.py::test_backlog_survives_shutdown_or_crash_of_all_nodes",
+            "tests/end_to_end/failover/test_failures.py::test_backlog_survives_shutdown_or_crash_of_all_nodes",
             "tests/raftlog/store/test_journal.py::test_acknowledged_writes_survive_power_loss",
         ],
         "One node's disk or memory fills up": [
-            "tests/end_to_end/test_one_full_node.py::test_full_node_stands_aside_and_resumes",
-            "tests/end_to_end/test_last_byte.py::test_failed_write_does_not_end_process",
+            "tests/end_to_end/storage/test_one_full_node.py::test_full_node_stands_aside_and_resumes",
+            "tests/end_to_end/storage/test_last_byte.py::test_failed_write_does_not_end_process",
         ],
         "No majority has free disk space and memory": [
-            "tests/end_to_end/test_disk_full.py::test_cluster_with_full_disks_restarts_and_worker_drains_backlog",
+            "tests/end_to_end/storage/test_disk_full.py::test_cluster_with_full_disks_restarts_and_worker_drains_backlog",
             "tests/broker/core/sessions/test_admission.py::test_memory_pressure_rejects_publishes_like_disk_pressure",
         ],
         "A disk fails | The node stops": [
-            "tests/end_to_end/test_disk_error.py::test_cluster_survives_disk_error_and_node_rejoins",
+            "tests/end_to_end/storage/test_disk_error.py::test_cluster_survives_disk_error_and_node_rejoins",
         ],
         "A node's data is lost, corrupt or an old copy": [
             "tests/broker/core/cluster/test_rebuilds.py::test_data_survives_wiping_each_node_in_turn",
@@ -300,11 +300,11 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/broker/core/cluster/test_old_disks.py::test_running_nodes_stop_for_rebuilds_one_at_a_time",
         ],
         "A disk is slow or hangs": [
-            "tests/end_to_end/test_slow_disk.py::test_clients_and_leadership_move_away_from_slow_node",
-            "tests/end_to_end/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
+            "tests/end_to_end/storage/test_slow_disk.py::test_clients_and_leadership_move_away_from_slow_node",
+            "tests/end_to_end/failover/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
         ],
         "(less often for large shards) stops the node": [
-            "tests/end_to_end/test_audit.py::test_diverged_replica_stops_and_logs_recovery_steps",
+            "tests/end_to_end/storage/test_audit.py::test_diverged_replica_stops_and_logs_recovery_steps",
             "tests/broker/core/cluster/test_replica_audit.py::test_large_state_is_audited_less_often",
         ],
         "old results are evicted only to store new ones | Kept": [
@@ -313,15 +313,15 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/broker/test_failure_guarantees.py::test_full_disk_keeps_exclusive_queue",
         ],
         "with a working disk | Emptied on that node": [
-            "tests/end_to_end/test_disk_error.py::test_cluster_survives_disk_error_and_node_rejoins",
+            "tests/end_to_end/storage/test_disk_error.py::test_cluster_survives_disk_error_and_node_rejoins",
             "tests/broker/test_failure_guarantees.py::test_crash_empties_only_exclusive_queues_of_that_node",
         ],
         "Emptied if it hangs": [
-            "tests/end_to_end/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
+            "tests/end_to_end/failover/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
             "tests/broker/test_failure_guarantees.py::test_reconnect_empties_exclusive_queue_only_on_another_node",
         ],
         "if the other two agree | Emptied on that node": [
-            "tests/end_to_end/test_audit.py::test_diverged_replica_stops_and_logs_recovery_steps",
+            "tests/end_to_end/storage/test_audit.py::test_diverged_replica_stops_and_logs_recovery_steps",
             "tests/broker/test_failure_guarantees.py::test_crash_empties_only_exclusive_queues_of_that_node",
         ],
         "the broker stores it once": [
@@ -348,7 +348,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         ],
         "A requeued message keeps its position and is marked `redelivered`": [
             "tests/broker/core/sessions/test_idempotency.py::test_requeued_messages_keep_position_and_priority_after_restore",
-            "tests/end_to_end/test_sessions.py::test_messages_are_requeued_on_close_or_after_grace_period",
+            "tests/end_to_end/failover/test_sessions.py::test_messages_are_requeued_on_close_or_after_grace_period",
         ],
         "An acknowledgement takes effect when a majority has stored it": [
             "tests/simulation/test_simulation.py::test_faults_never_lose_or_duplicate_messages",
@@ -359,14 +359,14 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         ],
         "Scheduled messages are not early": [
             "tests/simulation/rules/test_rules.py::test_queue_and_result_invariants_hold_under_faults",
-            "tests/end_to_end/test_dead_letters.py::test_etas_and_ttls_survive_full_cluster_restart",
+            "tests/end_to_end/queues/test_dead_letters.py::test_etas_and_ttls_survive_full_cluster_restart",
         ],
         "become ready within 50 ms plus one write": [
             "tests/broker/core/cluster/test_time_entries.py::test_scheduled_message_is_delivered_on_time",
             "tests/simulation/test_steady_load.py::test_postponed_tick_does_not_delay_a_countdown",
         ],
         "`get()` returns only stored results": [
-            "tests/end_to_end/test_results.py::test_final_results_persist_and_reach_watchers_while_nodes_are_killed",
+            "tests/end_to_end/tasks/test_results.py::test_final_results_persist_and_reach_watchers_while_nodes_are_killed",
             "tests/kombu_transport/results/test_killed_workers.py::test_task_fails_if_result_is_lost_with_process_and_node",
         ],
         "With late acknowledgement a crash loses no result": [
@@ -389,15 +389,15 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/kombu_transport/lifecycle/test_matrix.py::test_matrix_cell_satisfies_task_lifecycle_invariants",
         ],
         "A dead letter from an exclusive queue is sent once": [
-            "tests/end_to_end/test_dead_letters.py::test_exclusive_queue_dead_letters_expired_messages",
+            "tests/end_to_end/queues/test_dead_letters.py::test_exclusive_queue_dead_letters_expired_messages",
         ],
         "a dead letter is neither lost nor duplicated": [
-            "tests/end_to_end/test_dead_letters.py::test_dead_letters_arrive_exactly_once_while_leaders_are_killed",
+            "tests/end_to_end/queues/test_dead_letters.py::test_dead_letters_arrive_exactly_once_while_leaders_are_killed",
             "tests/broker/services/queues/test_transfers.py::test_transfer_survives_leader_crash_at_any_frame",
         ],
         "A client whose exclusive lock is valid is its only holder": [
             "tests/simulation/locks/test_locks.py::test_lock_invariants_hold_under_faults",
-            "tests/end_to_end/test_locks.py::test_holder_suspended_past_its_lease_loses_lock",
+            "tests/end_to_end/locks/test_locks.py::test_holder_suspended_past_its_lease_loses_lock",
         ],
         "returns a value that was current at some point during the call": [
             "tests/simulation/cache/test_cache.py::test_cache_reads_are_never_stale_under_faults",
@@ -410,11 +410,11 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         ],
         "Clients leave an unresponsive node | 3.5 s": [
             "tests/broker/client/session/test_wakeups.py::test_client_leaves_silent_node_after_three_and_a_half_seconds",
-            "tests/end_to_end/test_sessions.py::test_in_flight_deliveries_survive_loss_of_clients_node",
-            "tests/end_to_end/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
+            "tests/end_to_end/failover/test_sessions.py::test_in_flight_deliveries_survive_loss_of_clients_node",
+            "tests/end_to_end/failover/test_stalls.py::test_stalled_leader_is_replaced_and_serves_nothing_stale",
         ],
         "A crashed client's messages are redelivered | The grace period": [
-            "tests/end_to_end/test_sessions.py::test_messages_are_requeued_on_close_or_after_grace_period",
+            "tests/end_to_end/failover/test_sessions.py::test_messages_are_requeued_on_close_or_after_grace_period",
             "tests/broker/core/sessions/test_reconnect_storms.py::test_short_lived_publishers_do_not_extend_grace_period",
         ],
         "The same, if its node failed first": [
@@ -432,11 +432,11 @@ PROMISES: dict[str, dict[str, list[str]]] = {
         ],
         "A node disconnects a client": [
             "tests/broker/server/test_router_socket.py::test_silent_connection_is_closed_unless_it_answers_pings",
-            "tests/end_to_end/test_slow_reader.py::test_stalled_consumer_uses_bounded_memory_and_its_messages_are_requeued",
+            "tests/end_to_end/failover/test_slow_reader.py::test_stalled_consumer_uses_bounded_memory_and_its_messages_are_requeued",
         ],
         "A disconnected client keeps its session, messages and exclusive queues": [
-            "tests/end_to_end/test_sessions.py::test_in_flight_deliveries_survive_loss_of_clients_node",
-            "tests/end_to_end/test_sessions.py::test_resumed_node_does_not_delete_reply_queue_of_client_that_failed_over",
+            "tests/end_to_end/failover/test_sessions.py::test_in_flight_deliveries_survive_loss_of_clients_node",
+            "tests/end_to_end/failover/test_sessions.py::test_resumed_node_does_not_delete_reply_queue_of_client_that_failed_over",
         ],
         "while many clients are reconnecting": [
             "tests/broker/core/sessions/test_reconnect_storms.py::test_last_worker_in_reconnect_storm_keeps_its_message",
@@ -522,7 +522,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/simulation/test_steady_load.py::test_only_a_worker_with_one_queue_lets_its_acknowledgement_wait",
         ],
         "Without TLS, the session is at risk only if": [
-            "tests/end_to_end/test_sessions.py::test_plaintext_client_keeps_its_session_while_c_code_holds_the_gil",
+            "tests/end_to_end/failover/test_sessions.py::test_plaintext_client_keeps_its_session_while_c_code_holds_the_gil",
         ],
         "another task acquired the lock meanwhile": [
             "tests/kombu_transport/interruptions/test_workers.py::test_singleton_fails_if_its_lock_was_taken_meanwhile"
@@ -534,7 +534,7 @@ PROMISES: dict[str, dict[str, list[str]]] = {
             "tests/broker/services/queues/test_pending_finalizations.py::test_removed_tasks_of_deleted_queue_are_kept_for_a_day",
         ],
         "Have the database check the [fencing token]": [
-            "tests/end_to_end/test_examples.py::test_lock_example_rejects_stale_fencing_token",
+            "tests/end_to_end/guides/test_examples.py::test_lock_example_rejects_stale_fencing_token",
         ],
     },
 }

@@ -8,9 +8,9 @@ from typing import get_args
 import pytest
 
 from broker.protocol import AnyOperation
-from tests.project.reference.alerts import FILES
-from tests.project.reference.numbers import answer
-from tests.project.reference.pages import FOLDER, NUMBERS, PAGES, numbers
+from docgen.reference.alerts import FILES
+from docgen.reference.numbers import answer
+from docgen.reference.pages import FOLDER, NUMBERS, PAGES, numbers
 
 
 @pytest.mark.parametrize("name", PAGES)

@@ -11,7 +11,7 @@ import pytest
 from celery import Celery, chain, states
 
 from kombu_transport.reconnection import Reconnection
-from tests.end_to_end.disks import DISK_OF_ONE_BYTES, fill_disk, small
+from tests.end_to_end.storage.disks import DISK_OF_ONE_BYTES, fill_disk, small
 from tests.kombu_transport.results.support import Request, app_on_cluster, worker_of
 from tests.support import results_app as tasks
 from tests.support.cluster import Cluster, eventually

@@ -13,6 +13,7 @@ from billiard.exceptions import SoftTimeLimitExceeded, WorkerLostError
 from celery import Celery, chord
 from celery.app.task import Context
 
+from benchmarks.redis_server import redis_is_installed, redis_server
 from broker.client import Client, TaskFilter
 from broker.client.queues.selection import Selection, messages_in
 from broker.client.tasks.retry import run_again
@@ -20,7 +21,6 @@ from broker.task_model.status import SLACK_MS
 from broker.wire.queues import LOST_TASKS, PREVIEW_MAX
 from kombu_transport.worker.failures import late_successes
 from kombu_transport.worker.outcome.late_runs import FINISHED_LATE
-from tests.bench.redis_server import redis_is_installed, redis_server
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import eventually
 from tests.support.long_variants import long_case

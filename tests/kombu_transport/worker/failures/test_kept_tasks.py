@@ -11,6 +11,7 @@ from amqp import AMQPError
 from billiard.exceptions import WorkerLostError
 from click.testing import CliRunner
 
+from benchmarks.redis_server import redis_is_installed, redis_server
 from broker.cli import cli
 from broker.client import TaskFilter
 from broker.config import Config
@@ -21,7 +22,6 @@ from broker.wire.task_ends import EndState
 from broker.wire.unique import UNIQUE
 from kombu_transport.worker.failures.dead_letters import publish_dead_letter
 from kombu_transport.worker.failures.kept_tasks import NOT_CONSUMABLE, Keeping, publish_kept
-from tests.bench.redis_server import redis_is_installed, redis_server
 from tests.kombu_transport.worker.failures.kept_site import Site, keep
 from tests.support.cluster import Cluster, eventually
 from tests.support.long_variants import long_case

@@ -1,0 +1,1 @@
+"""Generates the reference pages (`make docs`) and the documentation site (`make site`)."""

@@ -1,0 +1,12 @@
+"""The public names that `broker` defines, behind the check for an application's own `broker`."""
+
+import raftmq._require_broker  # noqa: F401
+from broker.client import *
+from broker.version import __version__ as __version__
+from broker.wire.secret_arguments import SECRET_NAMES as SECRET_NAMES
+lazy from broker.client.aio import AsyncElection as AsyncElection
+lazy from broker.client.aio import AsyncLeadership as AsyncLeadership
+lazy from broker.client.aio import AsyncLock as AsyncLock
+lazy from broker.client.aio import AsyncLocks as AsyncLocks
+lazy from broker.client.aio_cache import AsyncCache as AsyncCache
+lazy from broker.client.aio_cache import AsyncMemoized as AsyncMemoized
