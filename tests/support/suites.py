@@ -20,7 +20,6 @@ STALE = ("mutants", "project", "raftmq/test_exports.py", "upgrade/test_surface.p
 """The fast tests in these paths fail when the code has changed and its description has not."""
 STALE_WITH_SLOW = (
     "project/test_links.py",
-    "project/test_timing_marks.py",
     "upgrade/test_surface.py",
 )
 
