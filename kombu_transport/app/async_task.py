@@ -15,6 +15,7 @@ from celery._state import get_current_task
 from celery.exceptions import Reject, SoftTimeLimitExceeded, TimeLimitExceeded
 from celery.utils.log import current_process_index
 
+import kombu_transport.require_broker  # noqa: F401
 from broker.errors import ConfigError
 from broker.system.native_threads import green_library, thread_ids
 from broker.system.signatures import read_signature

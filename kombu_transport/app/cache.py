@@ -15,6 +15,7 @@ from typing import Any
 
 from msgspec.structs import asdict
 
+import kombu_transport.require_broker  # noqa: F401
 from broker.client import Cache, Client
 from broker.client.cache.cache import checked_options
 from broker.client.scopes import callers_schema, selected_schema

@@ -14,6 +14,7 @@ from uuid import uuid4
 
 from celery import Signature, Task
 
+import kombu_transport.require_broker  # noqa: F401
 from broker.errors import ConfigError, ContentTooLarge, InvalidArgument
 from broker.system.signatures import read_signature
 from broker.task_model.progress import CALL, VALUE_BYTES_MAX, Checkpoint

@@ -26,6 +26,7 @@ from typing import Any
 from celery import Task, signals
 from celery._state import get_current_worker_task
 
+import kombu_transport.require_broker  # noqa: F401
 from broker.client.cache.memoized import Key, name_of_call
 from broker.client.locks.lock import Lock
 from broker.client.scopes import scoped_name

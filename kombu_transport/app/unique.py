@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from datetime import timedelta
 from typing import Any
 
+import kombu_transport.require_broker  # noqa: F401
 from broker.client.cache.memoized import Key, name_of_call
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import ConfigError

@@ -92,7 +92,7 @@ class Script:
     def do_nodes(self, count: str, learners: str = "", **options: str) -> None:
         kinds = {field.name: field.type for field in fields(Config)}
         values: dict[str, Any] = {
-            name: value == "true" if kinds[name] == "bool" else int(value)
+            name: value == "true" if kinds[name] is bool else int(value)
             for name, value in options.items()
         }
         voters = tuple(range(1, int(count) + 1))

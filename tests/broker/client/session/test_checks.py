@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from broker.client import Client, Results
+from broker.client import Asked, Client, Results
 from broker.errors import InvalidArgument
 from broker.protocol import Content
 from tests.broker.client.loopback import Loopback
@@ -71,4 +71,4 @@ def test_nowait_variant_has_same_parameters_but_different_return_type() -> None:
     waits, asks = inspect.signature(Results.put), inspect.signature(Results.put_nowait)
     assert list(asks.parameters)[:3] == ["self", "key", "value"]
     assert asks.parameters == waits.parameters
-    assert (waits.return_annotation, asks.return_annotation) == ("bool", "Asked[bool]")
+    assert (waits.return_annotation, asks.return_annotation) == (bool, Asked[bool])
