@@ -9,6 +9,8 @@ from typing import Final
 
 _ESCAPES: Final = {"\t": r"\t", "\n": r"\n", "\r": r"\r", "\\": r"\\", "'": r"\'"}
 _cluster_options: ContextVar[Mapping[str, str]] = ContextVar("cluster_options")
+program: ContextVar[str] = ContextVar("program", default="raftmq")
+"""The words that start a suggested command."""
 
 
 @contextmanager
@@ -17,11 +19,8 @@ def targeting(options: Mapping[str, str]) -> Iterator[None]:
 
     Without these options, a pasted command would act on the default cluster and virtual host.
     """
-    token = _cluster_options.set(options)
-    try:
+    with _cluster_options.set(options):
         yield
-    finally:
-        _cluster_options.reset(token)
 
 
 def quoted(word: str) -> str:
@@ -45,8 +44,8 @@ def command_line(command: str, *arguments: str, **options: str) -> str:
         f"--{name.replace('_', '-')} {quoted(value)}" for name, value in options.items() if value
     ]
     if any(argument.startswith("-") for argument in arguments):
-        return " ".join(["raftmq", command, *flags, "--", *values])
-    return " ".join(["raftmq", command, *values, *flags])
+        return " ".join([program.get(), command, *flags, "--", *values])
+    return " ".join([program.get(), command, *values, *flags])
 
 
 def _is_displayable(character: str) -> bool:
