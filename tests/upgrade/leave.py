@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.support.cluster import eventually
 from tests.upgrade import leftovers
-from tests.upgrade.earlier import MixedVersionCluster, check_out
+from tests.upgrade.earlier import FIRST, MixedVersionCluster, check_out
 
 TRAFFIC = 150
 SMALL = {"RAFTMQ_REPLAY_COMMANDS_MAX": "40", "RAFTMQ_LOG_BYTES_MAX": "8000"}
@@ -23,7 +23,9 @@ SMALL = {"RAFTMQ_REPLAY_COMMANDS_MAX": "40", "RAFTMQ_LOG_BYTES_MAX": "8000"}
 def main(file: str) -> None:
     with tempfile.TemporaryDirectory(prefix="raftmq-leave-") as name:
         folder = Path(name)
-        cluster = MixedVersionCluster(folder / "cluster", check_out(folder / "code"), **SMALL)
+        cluster = MixedVersionCluster(
+            folder / "cluster", check_out(folder / "code", FIRST), **SMALL
+        )
         with cluster:
             cluster.wait_ready()
             leave(cluster, folder)
