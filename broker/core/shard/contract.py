@@ -10,6 +10,7 @@ import msgspec
 
 from broker.core.shard.ended_sessions import EndedSessions, EndedState
 from broker.core.shard.limits import Limits
+from broker.core.shard.rules import Rules
 from broker.core.shard.sessions import AppliedOperations, SessionState
 from broker.core.shard.sessions import CachedResponse as Remembered
 from broker.wire.base import Command
@@ -159,12 +160,7 @@ class Context:
     ended: EndedSessions = field(default_factory=EndedSessions)
     freed_bytes: int = 0
     """Total size of the large commands that became garbage since startup. Not replicated."""
-    features: int = 0
-    """The feature level that the log has enabled in this shard.
-
-    A state machine must check this before it uses behavior that earlier releases lack, so that all
-    replicas agree during a rolling upgrade.
-    """
+    rules: Rules = field(default_factory=lambda: Rules(0))  #: those of the shard's feature level
     session_end_reason: str = ""  #: reason given by the `SessionDown` being applied
     ledger: TaskLedger = field(default_factory=TaskLedger)  #: set by the tasks state machine
     released: set[int] | None = None

@@ -19,6 +19,7 @@ from broker.wire import commands as c
 from broker.wire.base import MEMORY_SHARD
 from broker.wire.commands import command_id
 from broker.wire.effects import Confirm, Effect
+from broker.wire.features import NEWEST
 
 _SWEEP_BODIES = 1000
 
@@ -52,6 +53,7 @@ class MemoryShard:
     rate_clock: RateClock = field(init=False)
 
     def __post_init__(self) -> None:
+        self.machine.features = NEWEST  # it has no replicas or log that could disagree
         self.rate_clock = RateClock(self.machine, is_replicated=False)
 
     def record_time(self, now_ms: int, steady_ms: int) -> None:

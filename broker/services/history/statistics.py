@@ -127,7 +127,7 @@ class ShardNumbers(msgspec.Struct, array_like=True, dict=True):
 
         Args:
             per_vhost: If false, the limit of `NAMES_MAX` task names applies to all virtual hosts
-                together, as it did before `Feature.FAIR_SHARES`.
+                together; see `Rules.limits_names_per_vhost`.
         """
         fine = self.fine
         if now_ms >= fine.start_ms + FINE_MS:

@@ -88,7 +88,7 @@ class ShardWorkers:
 
         Args:
             per_vhost: If false and too many disconnected workers are listed, one is evicted without
-                regard to its virtual host, as was done before `Feature.FAIR_SHARES`.
+                regard to its virtual host; see `Rules.limits_workers_per_vhost`.
         """
         worker = self.present.pop(session, None)
         if worker is None:

@@ -25,7 +25,6 @@ from broker.services.locks.registry import LockRegistry
 from broker.services.locks.timers import LockTimers
 from broker.services.locks.transitions import HOLDING, MOVES, WAITING, OwnerEvent
 from broker.wire.effects import LockNotification
-from broker.wire.features import Feature
 from broker.wire.locks import Cycle, LockOutcome, Mode
 
 ENDED_MAX = 64
@@ -226,7 +225,7 @@ class LockGrants:
                 self.remember(owner[0], hold.request, (outcome, hold.token, None))
                 told = LockNotification(owner[0], hold.request, outcome, hold.token, None)
                 self._notify(told)
-            if event is OwnerEvent.LOSE and self.context.features >= Feature.INTERRUPTIONS:
+            if event is OwnerEvent.LOSE and self.context.rules.remembers_lapsed_locks:
                 self.lapses.add(hold)
             if event is OwnerEvent.LOSE and hold.delay_ms > 0:
                 self._delay(lock, self.context.now_ms + hold.delay_ms)

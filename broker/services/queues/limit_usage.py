@@ -12,7 +12,6 @@ from broker.services.queues.finalize.pending import (
     MERGED_MAX,
     UNSORTED_MAX,
     WAITING_MAX,
-    limits_removed,
 )
 from broker.services.queues.queue import Queue
 from broker.services.queues.set_aside.commands import LISTS_MAX
@@ -58,7 +57,7 @@ def near_limits(queue: Queue, now_ms: int, volatile_max: int | None) -> list[Lim
     if queue.aside is not None:
         rows.append(("wait_lists_per_queue", len(queue.aside.lists), LISTS_MAX))
     if queue.ends.by_name and (pending := queue.pending_finalizations) is not None:
-        if limits_removed(queue.context.features):
+        if not queue.context.rules.keeps_all_removed:
             rows.append(("removed_messages_per_queue", len(pending.unsorted), UNSORTED_MAX))
             rows.append(("unfinalized_per_queue", len(pending.waiting), WAITING_MAX))
         rows.append(("merged_calls_per_queue", len(pending.merged), MERGED_MAX))

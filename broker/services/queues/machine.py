@@ -26,7 +26,6 @@ from broker.services.queues.finalize.pending import (
     WAITING_MAX,
     PendingFinalizations,
     cause_at,
-    limits_removed,
 )
 from broker.services.queues.queue import ENDING_BY_REASON, Queue
 from broker.services.queues.set_aside.commands import SetAsideCommands
@@ -37,7 +36,6 @@ from broker.services.queues.waiting import FETCHER_ID, PRIORITY_MASK, SINCE_SHIF
 from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.base import Command
-from broker.wire.features import Feature, Release
 from broker.wire.pressure import QUEUE
 from broker.wire.pressure import REMOVED as REMOVED_TASKS
 from broker.wire.queues import (
@@ -327,7 +325,7 @@ class QueueMachine(Machine):
         if transfer is not None and transfer.reason in ENDING_BY_REASON:
             cause = cause_at(self._context.now_ms, ENDING_BY_REASON[transfer.reason], DEAD_LETTER)
             self._state.ends.track_removed(
-                transfer.vhost, transfer.name, transfer.id, cause, self._context.features
+                transfer.vhost, transfer.name, transfer.id, cause, self._context.rules
             )
 
     def _enable_finalization(self, command: c.EndsBegin) -> None:
@@ -366,7 +364,7 @@ class QueueMachine(Machine):
         """
         self._context.freed_bytes += command.message_bytes
         awaited, room = frozenset(command.awaited), WAITING_MAX - len(pending.waiting)
-        if not limits_removed(self._context.features):
+        if self._context.rules.keeps_all_removed:
             room = len(command.ids)
         for id, end in zip(command.ids, command.ends, strict=False):
             if pending.classify(id, is_awaited=id in awaited, has_room=room > 0):
@@ -380,7 +378,7 @@ class QueueMachine(Machine):
         key, step = None, 0
         if options:
             # Most tasks have no option but the task key and a step, which the fast path handles.
-            if len(options) == 2 and command.session > 0 and state.steps.is_enabled:
+            if len(options) == 2 and command.session > 0 and self._context.rules.indexes_steps:
                 step = first_attempt_step(options.get(RESEND_LOGGED))
             key = options.get("key") if step or len(options) == 1 else None
             special = special or type(key) is not int or not 0 <= key <= KEY_MAX
@@ -436,7 +434,7 @@ class QueueMachine(Machine):
             for attempt in resend.attempts:
                 if self._context.ended.has_applied(*attempt):
                     return None
-            if resend.step and steps.is_enabled:
+            if resend.step and self._context.rules.indexes_steps:
                 for queue in queues[:]:
                     if digest := steps.renew(queue, resend.step):
                         new_steps.append(digest)
@@ -454,7 +452,7 @@ class QueueMachine(Machine):
                 queues = [each for each in queues if each not in others]
                 if options.key is not None and self._state.ends.is_on:
                     task_id = _task_id(command.options)
-                if task_id and self._context.features >= Release.V0_6:
+                if task_id and self._context.rules.rejects_unmerged_duplicates:
                     for queue in others:
                         if text := queue.merge_error(options.dedup_hash, task_id):
                             return Refusal(Code.RESOURCE_EXHAUSTED, text)
@@ -533,13 +531,13 @@ class QueueMachine(Machine):
         if call is not None and isinstance(queue, UniqueQueue) and queue.has_copy(call.hash):
             return ""
         text = queue.overflow_error()
-        if text and queue.name == c.UNROUTABLE_TASKS and self._context.features >= Release.V0_6:
+        if text and queue.name == c.UNROUTABLE_TASKS:
             return f"the task matches no binding, and cannot be kept in '{queue.name}': {text}"
         return text
 
     def _settle(self, command: c.Settle) -> Answer:
         is_mark = command.outcome >= _MARK
-        if command.outcome not in _OUTCOMES or (is_mark and self._context.features < Release.V0_6):
+        if command.outcome not in _OUTCOMES or (is_mark and not self._context.rules.marks_starts):
             return Refusal(Code.INVALID_ARGUMENT, f"unknown message outcome {command.outcome}")
         state, holder = self._state, command.session
         queue = state.queues.get(command.queue)
@@ -569,7 +567,7 @@ class QueueMachine(Machine):
         Records are ignored for messages that are no longer in flight to the session.
         """
         ended, checked_out = self._context.ledger.record_run_end, queue.checked_out
-        is_final = command.outcome == _DROP and self._context.features >= Feature.FAIR_SHARES
+        is_final = command.outcome == _DROP and self._context.rules.failure_ends_revocation
         for id, end in dict(zip(command.ids, command.ends, strict=False)).items():
             holder = checked_out.get(id)
             if not end or holder is None or holder.session != command.session:

@@ -49,7 +49,6 @@ from broker.services.queues.waiting import (
 )
 from broker.wire.commands import Outcome
 from broker.wire.effects import Deliver, QueueExpired, TransferStarted
-from broker.wire.features import Feature, Release
 from broker.wire.queues import REMOVED, UNROUTABLE_TASKS, Ending, Reason, Transfer
 from broker.wire.set_aside import RESTORE_RULE
 from broker.wire.settings import PRIORITY_MAX, Overflow, QueueSettings
@@ -469,7 +468,7 @@ class Queue(QueueBase):
             self.name,
             id,
             cause_at(self.context.now_ms, ending, by),
-            self.context.features,
+            self.context.rules,
         )
 
     def schedule_finalization_of_waiting(self, ending: Ending, by: str) -> None:
@@ -484,9 +483,7 @@ class Queue(QueueBase):
         cause = cause_at(self.context.now_ms, ending, by)
         for ids in (*self.by_priority, *later):
             if ids is not None:
-                self.ends.track_all_removed(
-                    self.vhost, self.name, ids, cause, self.context.features
-                )
+                self.ends.track_all_removed(self.vhost, self.name, ids, cause, self.context.rules)
 
     def _cancel_finalization(self, id: int, gone: WithdrawnMessage) -> None:
         """Cancel the pending finalization of a parked message that is being reactivated."""
@@ -532,7 +529,7 @@ class Queue(QueueBase):
                     self._schedule_finalization(id, ENDING_BY_REASON[reason])
                 elif (
                     reason is Reason.DELIVERY_LIMIT
-                    and self.context.features >= Feature.REVOKED_AT_LIMIT
+                    and self.context.rules.finalizes_revoked_at_limit
                 ):
                     self._schedule_finalization(id, Ending.WITHDRAWN)
                 return
@@ -641,7 +638,7 @@ class Queue(QueueBase):
 
     def revoke_members(self, ids: Collection[int], by: str) -> tuple[int, int]:
         """Revoke members of groups, and mark those that `revoke` would not have finalized."""
-        if not (self._reserves_voided_for_workers and self.context.features >= Release.V0_5):
+        if not (self._reserves_voided_for_workers and self.context.rules.removes_revoked_members):
             return self.mark_revoked(ids)
         parked = {} if self.attributes is None else self.attributes.parked
         waited, _ = self.mark_revoked([id for id in ids if id in parked])

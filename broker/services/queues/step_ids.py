@@ -16,15 +16,12 @@ from typing import Any, Final
 from broker.core.shard.contract import Context
 from broker.core.shard.incremental_encoding import defer_list
 from broker.services.queues.queue_base import QueueBase
-from broker.wire.base import MEMORY_SHARD
-from broker.wire.features import Release
 
 GENERATION_STEPS: Final = 500_000
 GENERATION_MS: Final = 12 * 3_600_000
 """These determine the replicated state, so changing either needs a new feature level."""
 
 _DIGEST_BYTES: Final = 8
-_LEVEL: Final = int(Release.V0_5)
 _pack_pair = struct.Struct("<QQ").pack
 
 
@@ -60,12 +57,6 @@ class StepIndex:
     def __len__(self) -> int:
         return sum(each.count for each in self.generations)
 
-    @property
-    def is_enabled(self) -> bool:
-        """Whether steps are recorded here. If not, each queue keeps them as deduplication IDs."""
-        # The memory shard has no feature level, and no replicas that could disagree.
-        return self._context.features >= _LEVEL or self._context.shard == MEMORY_SHARD
-
     def renew(self, queue: QueueBase, step: int) -> bytes:
         """Renew a step that the queue has accepted. If it has not, return the digest for `add`."""
         # With a reversible mix instead of a hash, a client could suppress another queue's step.
@@ -76,7 +67,7 @@ class StepIndex:
                 if self._is_closed(each):  # as the previous generation always is
                     self.add(digest)
                 return b""
-        # The queue itself has the steps from before the upgrade was finalized.
+        # The queue itself has the steps from before `Rules.indexes_steps`.
         if queue.attributes is not None and queue.is_duplicate(step):
             self.add(digest)
             return b""

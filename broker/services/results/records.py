@@ -28,8 +28,8 @@ LARGE: Final = 32  #: a value that is too large to archive
 IS_NUMBER: Final = COUNTER | ENDED
 """Flags of the records that contain a number instead of referring to a value in the log."""
 IS_EXPENDABLE: Final = EVICTABLE | FINAL | ENDED
-"""Flags that make a record evictable, unless it is also `PROTECTED`. A record written before
-`Feature.RESULT_EVICTION` is neither `EVICTABLE` nor `PROTECTED`, and counts as a task state if it
+"""Flags that make a record evictable, unless it is also `PROTECTED`. A record written without
+`Rules.evicts_results` is neither `EVICTABLE` nor `PROTECTED`, and counts as a task state if it
 is final.
 """
 

@@ -19,7 +19,6 @@ from broker.services.queues.finalize.pending import (
 from broker.services.queues.message_attributes import MessageAttributes
 from broker.services.queues.waiting import SINCE_SHIFT
 from broker.wire.effects import Deliver
-from broker.wire.features import Feature
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS_LOGGED, Outcome, Reason
 
 
@@ -84,7 +83,7 @@ def _should_pick_oldest(queue: FinalizingQueue, done: int) -> bool:
     instead, because it varies even when deliveries happen at regular intervals.
     """
     context = queue.context
-    return context.features >= Feature.FAIR_SHARES and (context.index.bit_count() + done) % 2 == 0
+    return context.rules.finalizes_oldest_removals and (context.index.bit_count() + done) % 2 == 0
 
 
 def settle_removed(queue: FinalizingQueue, id: int, count: int, outcome: int) -> None:

@@ -28,23 +28,23 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from broker.core.shard.incremental_encoding import defer_binary
+from broker.core.shard.rules import Rules
 from broker.core.structures.indexed_by_id import IndexedById
 from broker.core.structures.sorted_ids import SortedIds
 from broker.services.queues.deduplication import FirstCall
 from broker.services.queues.message_attributes import ParkedMessage
 from broker.services.queues.ready_ids import ReadyIds, restore_ready_ids
 from broker.services.queues.task_keys import TaskKeyLog
-from broker.wire.features import Release
 from broker.wire.queues import DEAD_LETTER, Ending
 
 UNSORTED_MAX: Final = 5_000_000
 """Maximum number of removed messages per queue that the leader has not classified yet.
 
-Further tasks are neither finalized nor recorded in the history. See `limits_removed`.
+Further tasks are neither finalized nor recorded in the history. See `Rules.keeps_all_removed`.
 """
 WAITING_MAX: Final = 1_000_000
 """Maximum number of removed tasks per queue that wait for a worker. Further tasks are only recorded
-in the history. See `limits_removed`.
+in the history. See `Rules.keeps_all_removed`.
 """
 MERGED_MAX: Final = 100_000
 """Maximum number of deduplicated (merged) calls per queue that are waiting for a final state.
@@ -321,14 +321,6 @@ class PendingFinalizations:
         assert set(ids) >= {*self.merged, *self.counts}
 
 
-def limits_removed(features: int) -> bool:
-    """Return whether `UNSORTED_MAX` and `WAITING_MAX` apply at a feature level.
-
-    Later, only space limits removed tasks, which cost no more than they did in their queue.
-    """
-    return features < Release.V0_6
-
-
 def cause_at(now_ms: int, ending: int, by: str = "") -> RemovalCause:
     """Return the `RemovalCause` for a removal at `now_ms`."""
     return RemovalCause(int(ending), by, now_ms - now_ms % HOUR_MS + HOUR_MS)
@@ -352,21 +344,21 @@ class ShardFinalizations:
         return found
 
     def track_removed(
-        self, vhost: str, name: str, id: int, cause: RemovalCause, features: int
+        self, vhost: str, name: str, id: int, cause: RemovalCause, rules: Rules
     ) -> None:
         """Track a removed message for finalization, if it may be a task."""
         if self.is_on and self.keys.has_between(id, id):
             unsorted = self.get_or_create(vhost, name).unsorted
-            if not limits_removed(features) or len(unsorted) < UNSORTED_MAX:
+            if rules.keeps_all_removed or len(unsorted) < UNSORTED_MAX:
                 unsorted.add(id, cause)
 
     def track_all_removed(
-        self, vhost: str, name: str, ids: ReadyIds, cause: RemovalCause, features: int
+        self, vhost: str, name: str, ids: ReadyIds, cause: RemovalCause, rules: Rules
     ) -> None:
         """Track a set of removed messages for finalization. The set is not copied."""
         if self.is_on and ids and self.keys.has_between(ids.first, 1 << 64):
             unsorted = self.get_or_create(vhost, name).unsorted
-            if not limits_removed(features) or len(unsorted) < UNSORTED_MAX:
+            if rules.keeps_all_removed or len(unsorted) < UNSORTED_MAX:
                 unsorted.groups.append((cause, ids))
 
     def prune_empty(self) -> None:

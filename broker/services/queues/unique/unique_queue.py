@@ -32,7 +32,6 @@ from broker.services.queues.ready_ids import ReadyIds
 from broker.services.queues.set_aside.waits import ASIDE_MS
 from broker.services.queues.unique.calls import Calls, UniqueCalls
 from broker.services.queues.waiting import WithdrawnMessage as Placement
-from broker.wire.features import Release
 from broker.wire.keys import DEFAULT_KEY_SETTINGS
 from broker.wire.queues import Ending, Reason
 from broker.wire.unique import HELD_MS, SUPERSEDED, CallKind, UniqueCall
@@ -195,7 +194,7 @@ class UniqueQueue(KeyedQueue):
         if self.attributes is not None:
             self.attributes.forget_size(id)  # a copy has the size of its first call
         is_newest = is_newest or calls.is_newer(id, hash, anchor, id_shows_age=id_shows_age)
-        if self._counts_newest_call:
+        if self.context.rules.counts_newest_call:
             combined = combined._replace(deliveries=(new if is_newest else old).deliveries)
             if self.aside is not None and is_newest and self.aside.deliveries.pop(anchor, 0):
                 old = old._replace(deliveries=0)  # replacing the anchor would make it ready
@@ -208,11 +207,6 @@ class UniqueQueue(KeyedQueue):
             expiries.remove(anchor)
             if combined.expires_ms is not None:
                 expiries.add(anchor, combined.expires_ms)
-
-    @property
-    def _counts_newest_call(self) -> bool:
-        """Whether a copy has its newest call's delivery count, which older logs can reset."""
-        return self.context.features >= Release.V0_4
 
     def _combine(
         self, hash: int, old: Placement, new: Placement, deadline: int | None
@@ -255,7 +249,7 @@ class UniqueQueue(KeyedQueue):
         if attributes is not None and (scheduled := attributes.due_of(anchor)) is not None:
             # A copy that is set aside counts as ready, so that further calls leave it there.
             due = scheduled[1] if scheduled[1] < ASIDE_MS else None
-            aside = self.aside if self._counts_newest_call else None
+            aside = self.aside if self.context.rules.counts_newest_call else None
             deliveries = 0 if aside is None else aside.deliveries.get(anchor, 0)
             return Placement(scheduled[0], deliveries, due, expires)
         priority = next(p for p, ids in enumerate(self.by_priority) if ids and anchor in ids)
@@ -316,7 +310,7 @@ class UniqueQueue(KeyedQueue):
         if copy is None:
             return id, count
         newest = self.calls.running[copy[0]] = self._collapse(id)
-        return newest, count if newest == id or self._counts_newest_call else 1
+        return newest, count if newest == id or self.context.rules.counts_newest_call else 1
 
     def _collapse(self, id: int) -> int:
         """If a withdrawn message is an anchor, merge its copy into the newest call.
@@ -354,7 +348,7 @@ class UniqueQueue(KeyedQueue):
 
     def _dead_letter(self, id: int, priority: int, deliveries: int, reason: Reason) -> None:
         newest = self._collapse(id)
-        is_own_count = newest == id or self._counts_newest_call
+        is_own_count = newest == id or self.context.rules.counts_newest_call
         super()._dead_letter(newest, priority, deliveries if is_own_count else 0, reason)
 
     def _transfer(
@@ -407,7 +401,8 @@ class UniqueQueue(KeyedQueue):
             calls.close(hash)
             calls.forget(id)
             return id
-        counted = next(reversed(calls.copies[hash])) if self._counts_newest_call else anchor
+        newest = next(reversed(calls.copies[hash]))
+        counted = newest if self.context.rules.counts_newest_call else anchor
         placement, successor = self._placement_of(anchor), calls.remove(hash, id)
         rest = placement._replace(deliveries=0) if id == counted else placement
         if successor != anchor or rest != placement:
@@ -438,7 +433,7 @@ class UniqueQueue(KeyedQueue):
         super().schedule_finalization_of_waiting(ending, by)
         joined = ReadyIds(array("Q", sorted(self.calls.joined)))
         cause = cause_at(self.context.now_ms, ending, by)
-        self.ends.track_all_removed(self.vhost, self.name, joined, cause, self.context.features)
+        self.ends.track_all_removed(self.vhost, self.name, joined, cause, self.context.rules)
 
     def clear(self, out: Collection[int]) -> int:
         calls, self.calls = self.calls, UniqueCalls()

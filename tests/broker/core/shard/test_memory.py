@@ -12,9 +12,11 @@ from broker.server.services import MACHINES
 from broker.services.queues.machine import QueueMachine
 from broker.services.queues.metrics import QueueCounts
 from broker.services.queues.state_view import QueueStateView
+from broker.wire.base import SessionDown
 from broker.wire.commands import Enqueue, Fetch, QueueCreate, Settle, Tick, Transferred
-from broker.wire.effects import MessageFetched
+from broker.wire.effects import Confirm, MessageFetched
 from broker.wire.queues import QueueTally
+from broker.wire.resends import RESEND_LOGGED
 from broker.wire.settings import QueueSettings
 from tests.broker.three_nodes import ThreeNodes, hello
 
@@ -47,6 +49,16 @@ def test_repeated_publish_stores_no_extra_body() -> None:
     shard.apply(0, enqueue(seq=2, floor=2))
     shard.apply(0, enqueue(seq=1, floor=2))  # below the floor, so also ignored
     assert bodies(shard) == 2
+
+
+@pytest.mark.parametrize("resend", [[[[SESSION, 1]], 0, 0], [[], 5, 1000]], ids=["attempt", "step"])
+def test_publish_that_a_new_session_repeats_is_queued_once(resend) -> None:
+    shard = memory_shard()
+    shard.apply(0, msgspec.structs.replace(enqueue(seq=1), options={RESEND_LOGGED: [[], 5, 1000]}))
+    shard.apply(0, SessionDown(SESSION))
+    again = msgspec.structs.replace(enqueue(1), session=10, options={RESEND_LOGGED: resend})
+    assert shard.apply(5000, again) == [Confirm(10, 1)]
+    assert shard.queues.length(QUEUE) == bodies(shard) == 1
 
 
 def test_body_is_kept_until_message_is_settled() -> None:

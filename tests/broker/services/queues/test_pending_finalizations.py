@@ -239,9 +239,7 @@ def test_removed_tasks_are_limited_only_until_the_upgrade_is_finalized(
     monkeypatch, module, limit, is_upgraded, finalized
 ) -> None:
     monkeypatch.setattr(module, limit, 2)
-    if not is_upgraded:
-        monkeypatch.setattr(unended, "Release", SimpleNamespace(V0_6=unended.Release.V0_6 + 1))
-    shop = RemovalCluster({"x-max-length": 1})
+    shop = RemovalCluster({"x-max-length": 1}, older={} if is_upgraded else {"n3": Release.V0_5})
     shop.send("a", "b", "c", "d")
     shop.ask(p.PurgeQueue, "q")
     assert len(shop.got(shop.consumer())) == finalized

@@ -16,8 +16,7 @@ from broker.services.queues import step_ids
 from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
-from broker.wire.base import MEMORY_SHARD, UpgradeFinalize
-from broker.wire.features import Release
+from broker.wire.base import UpgradeFinalize
 from broker.wire.resends import RESEND_LOGGED, first_attempt_step, resend_of
 from broker.wire.settings import QueueSettings
 
@@ -30,26 +29,21 @@ on_both_paths = pytest.mark.parametrize("options", [FAST, SLOW], ids=["fast", "s
 class StepShard:
     """A shard with queues 1 and 2, and a twin that is restored before each entry."""
 
-    def __init__(self, level=Release.V0_5, number=1, **limits):
-        self.machine, twin = (
-            ShardMachine(
-                MACHINES, shard=number, shards=2, limits=Limits(**limits), place=lambda *_: 1
-            )
+    def __init__(self, level=37, **limits):
+        self.machine, self._twin = (
+            ShardMachine(MACHINES, shard=1, shards=2, limits=Limits(**limits), place=lambda *_: 1)
             for _ in range(2)
         )
-        self._twin = None if number == MEMORY_SHARD else twin
         self.now_ms, self._seqs = 1000, count(1)
-        self.apply(UpgradeFinalize(int(level)), *(c.QueueCreate(id, 0, None) for id in (1, 2)))
+        self.apply(UpgradeFinalize(level), *(c.QueueCreate(id, 0, None) for id in (1, 2)))
 
     def apply(self, *commands):
         """Apply an entry, and return the codes of its rejections."""
         entry = self.machine.applied + 1, self.now_ms, list(commands)
-        if self._twin:
-            self._twin.restore(self.machine.snapshot())
+        self._twin.restore(self.machine.snapshot())
         effects = self.machine.apply(*entry)
-        if self._twin:
-            assert self._twin.apply(*entry) == effects
-            assert self._twin.state_hash() == self.machine.state_hash()
+        assert self._twin.apply(*entry) == effects
+        assert self._twin.state_hash() == self.machine.state_hash()
         self.machine.check()
         return [each.code for each in effects if isinstance(each, e.Refuse)]
 
@@ -155,10 +149,9 @@ def test_merged_step_outlasts_its_deduplication_id():
 
 
 @on_both_paths
-@pytest.mark.parametrize(("level", "number"), [(Release.V0_5, 1), (0, MEMORY_SHARD)])
-def test_steps_and_deduplication_ids_do_not_limit_each_other(monkeypatch, options, level, number):
+def test_steps_and_deduplication_ids_do_not_limit_each_other(monkeypatch, options):
     monkeypatch.setattr(step_ids, "GENERATION_STEPS", 3)
-    shard = StepShard(level, number, dedup_ids_per_queue_max=4)
+    shard = StepShard(dedup_ids_per_queue_max=4)
     assert all(shard.is_queued(step, **options) for step in range(1, 10))
     assert all(shard.is_queued(dedup_id=id) for id in "abcd")
     assert shard.apply(shard.enqueue(dedup_id="e")) == [Code.RESOURCE_EXHAUSTED]
@@ -168,8 +161,8 @@ def test_steps_and_deduplication_ids_do_not_limit_each_other(monkeypatch, option
 
 
 @on_both_paths
-def test_steps_are_deduplication_ids_until_the_upgrade_is_finalized(options):
-    shard = StepShard(Release.V0_4, dedup_ids_per_queue_max=4)
+def test_steps_are_deduplication_ids_in_a_log_of_0_4(options):
+    shard = StepShard(36, dedup_ids_per_queue_max=4)
     assert [shard.is_queued(step, **options) for step in (1, 2, 3, 1, 3)] == [1, 1, 1, 0, 1]
     assert all(shard.is_queued(dedup_id=id) for id in "ab")
     assert shard.apply(shard.enqueue(dedup_id="c")) == [Code.RESOURCE_EXHAUSTED]
@@ -179,9 +172,9 @@ def test_steps_are_deduplication_ids_until_the_upgrade_is_finalized(options):
 
 @on_both_paths
 def test_step_from_before_the_upgrade_is_recognized_and_renewed(options):
-    shard = StepShard(Release.V0_4)
+    shard = StepShard(36)
     assert shard.is_queued(5) and shard.is_queued(6)
-    shard.apply(UpgradeFinalize(int(Release.V0_5)))
+    shard.apply(UpgradeFinalize(37))
     assert not shard.is_queued(5, **options) and format_of(shard.machine.snapshot()) == 7
     shard.now_ms += HOUR
     assert not shard.is_queued(5, **options) and shard.is_queued(6, **options)

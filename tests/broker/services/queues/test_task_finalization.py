@@ -6,8 +6,9 @@ from broker.core.shard.machine import ShardMachine
 from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
 from broker.wire import effects as e
+from broker.wire.base import UpgradeFinalize
 from broker.wire.commands import command_id
-from broker.wire.features import Feature, Release
+from broker.wire.features import NEWEST
 from broker.wire.queues import ENDS_TASKS, ENDS_TASKS_LOGGED, Ending
 from broker.wire.queues import MessageState as State
 from broker.wire.settings import QueueSettings
@@ -50,16 +51,14 @@ def test_task_revoked_while_running_is_finalized_if_worker_is_lost() -> None:
     assert (delivery.session, delivery.id, delivery.ending) == (HEIR, ID, Ending.LOST)
 
 
-@pytest.mark.parametrize("feature", [Release.V0_2_PREVIEW, Feature.FAIR_SHARES])
-def test_task_that_fails_after_revocation_has_one_final_state(feature) -> None:
-    """While a node without `FAIR_SHARES` may apply the log, it is also finalized as revoked."""
+def test_task_that_fails_after_revocation_has_one_final_state() -> None:
     shard, failure = working(ENDS_TASKS_LOGGED), encode_end(TaskEnd("pay", "a", EndState.FAILURE))
-    shard.apply(4, 4, [c.EndsBegin(), c.FeaturesReach(int(feature))])
+    shard.apply(4, 4, [c.EndsBegin(), UpgradeFinalize(int(NEWEST))])
     shard.apply(5, 5, [c.Revoke(CALLER, 2, 0, (KEY,))])
     shard.apply(6, 6, [c.Settle(WORKER, 2, 0, QUEUE, c.Outcome.DROP, (ID,), (failure,))])
     queues = shard[QueueMachine].view
     assert queues.message_state(QUEUE, ID) is None
-    assert bool(queues.pending_finalizations) == (feature == Release.V0_2_PREVIEW)
+    assert not queues.pending_finalizations
 
 
 def test_third_worker_finalizes_task_when_two_are_lost_in_one_entry() -> None:

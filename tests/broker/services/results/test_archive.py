@@ -14,7 +14,6 @@ from broker.services.results.archive.pages import BlockReader
 from broker.services.results.machine import ResultMachine
 from broker.services.results.routes import DEFERRED_VALUE, group_digest, key_digest
 from broker.wire.commands import ResultsEvict, decode, index_of, last_id
-from broker.wire.features import Feature
 from broker.wire.results import ResultsSeal
 from tests.broker.backup.support import restore_cluster, take_backup
 from tests.broker.services.history.task_cluster import HOUR_MS, TaskCluster
@@ -191,7 +190,7 @@ def test_only_checkpoints_with_blocks_use_new_format():
     for count, format in ((RECENT, 1), (100, 2)):
         machine = filled(count)[0].leader_replica(1).machine
         assert format_of(machine.snapshot()) == 8
-        machine.features = Feature.INTERRUPTIONS - 1
+        machine.features = 31  # that of 0.2.0
         assert format_of(machine.snapshot()) == format
 
 

@@ -5,8 +5,8 @@ import pytest
 from broker.services.results.machine import SEARCHED_MAX
 from broker.services.results.routes import group_digest, key_digest, part_digest
 from broker.wire import commands as c
-from broker.wire.base import FeaturesReach
-from broker.wire.features import Feature
+from broker.wire.base import UpgradeFinalize
+from broker.wire.features import NEWEST
 from tests.broker.services.results.twin_store import Store
 
 
@@ -54,16 +54,10 @@ def test_open_chords_leave_room_for_recent_results():
 def test_pre_upgrade_results_are_evicted_only_if_final(monkeypatch):
     """The limit is about 4,000, so each eviction removes four results."""
     monkeypatch.setattr("broker.services.results.machine.KEPT_MAX", 0)
-    store = Store(SEARCHED_MAX + 7, Feature.RESULT_EVICTION - 1)
+    store = Store(SEARCHED_MAX + 7, level=0)
     store.put(*map(str, range(SEARCHED_MAX)), "s")
     store.put(*"abcdef", final=True)
-    store.apply(FeaturesReach(int(Feature.RESULT_EVICTION)))
+    store.apply(UpgradeFinalize(int(NEWEST)))
     assert store.put("x") == [] and store.present("sabcdefx") == "sabcdefx"
     assert store.put("y") == [] and store.present("sabcdefxy") == "sefxy"
     assert len(store.results) == SEARCHED_MAX + 5
-
-
-def test_nothing_is_evicted_until_all_nodes_are_upgraded():
-    store = Store(2, Feature.RESULT_EVICTION - 1)
-    assert len(store.put(*"abc", final=True)) == 1
-    assert store.present("abc") == "ab"

@@ -8,17 +8,9 @@ from broker.services.results.machine import FENCE_MS, WIDTH_MAX
 from broker.services.results.routes import fence_digest, key_digest
 from broker.wire import commands as c
 from broker.wire import effects as e
-from broker.wire.base import UpgradeFinalize
-from broker.wire.features import Release
 from tests.broker.services.results.twin_store import Store
 
 KEY = key_digest("/", "task")
-
-
-def store_at(release=Release.V0_4, limit=100):
-    store = Store(limit)
-    store.apply(UpgradeFinalize(int(release)))
-    return store
 
 
 def replies(store, *commands, now_ms=0):
@@ -39,16 +31,16 @@ def is_stored(store, message=5, now_ms=0, **fields):
 
 @pytest.mark.parametrize("arrivals", list(permutations((1, 2, 3))))
 def test_writes_are_applied_in_order_however_they_arrive(arrivals):
-    answered = replies(store_at(), *(put(seq, after=seq - 1) for seq in (*arrivals, 1, 2, 3)))
+    answered = replies(Store(100), *(put(seq, after=seq - 1) for seq in (*arrivals, 1, 2, 3)))
     assert list(dict(answered)) == [1, 2, 3]
 
 
 def test_write_does_not_wait_for_one_that_the_client_has_abandoned():
-    assert replies(store_at(), put(2, floor=2, after=1), put(1)) == [(2, True)]
+    assert replies(Store(100), put(2, floor=2, after=1), put(1)) == [(2, True)]
 
 
 def test_fence_discards_only_earlier_deliveries_of_its_message():
-    store = store_at()
+    store = Store(100)
     assert is_stored(store, token=7) and len(store.results) == 1
     assert is_stored(store, fence=8) and is_stored(store, fence=3)
     final = store.results.find(KEY)
@@ -58,20 +50,14 @@ def test_fence_discards_only_earlier_deliveries_of_its_message():
 
 
 def test_fence_expires():
-    store = store_at()
+    store = Store(100)
     assert is_stored(store, fence=8)
     assert not is_stored(store, token=7, now_ms=FENCE_MS - 1)
     assert is_stored(store, token=7, now_ms=FENCE_MS + 2 * WIDTH_MAX) and len(store.results) == 1
 
 
 def test_full_store_accepts_final_state_without_its_fence():
-    store = store_at(limit=2)
+    store = Store(2)
     store.put("a", "b", of_task=False)
     assert is_stored(store, fence=8)
     assert store.results.find(fence_digest(KEY, 5)) is None
-
-
-def test_order_and_fences_have_no_effect_beside_older_replicas():
-    assert replies(store_at(Release.V0_3), put(2, after=1)) == [(2, True)]
-    store = store_at(Release.V0_3)
-    assert is_stored(store, fence=8) and is_stored(store, token=7) and len(store.results) == 1

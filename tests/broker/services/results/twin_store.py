@@ -7,20 +7,20 @@ from broker.services.results.machine import ResultMachine
 from broker.services.results.routes import key_digest
 from broker.wire import commands as c
 from broker.wire import effects as e
-from broker.wire.base import FeaturesReach
-from broker.wire.features import Feature
+from broker.wire.base import UpgradeFinalize
+from broker.wire.features import NEWEST
 
 
 class Store:
     """Two replicas, one of which is restored from a checkpoint before each entry."""
 
-    def __init__(self, limit, feature=Feature.RESULT_EVICTION):
+    def __init__(self, limit, level=NEWEST):
         limits, self.seq = Limits(results_per_shard_max=limit), 0
         self.machine, self._twin = (
             ShardMachine(MACHINES, shard=1, shards=2, limits=limits, place=lambda *_: 1)
             for _ in range(2)
         )
-        self.apply(FeaturesReach(int(feature)))
+        self.apply(UpgradeFinalize(int(level)))
 
     def apply(self, *commands):
         index = self.machine.applied + 1

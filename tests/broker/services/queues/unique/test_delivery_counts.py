@@ -3,7 +3,6 @@
 import pytest
 
 from broker.wire import commands as c
-from broker.wire.features import Release
 from tests.broker.services.queues.set_aside.harness import NEW, OLD, AsideShard
 from tests.broker.services.queues.unique.harness import PUBLISHER, WORKER, UniqueShard
 
@@ -25,7 +24,7 @@ def next_delivery(queue):
 
 
 @pytest.mark.parametrize("is_due_first", [True, False])
-@pytest.mark.parametrize(("level", "count"), [(Release.V0_4, 2), (Release.V0_3, 1)])
+@pytest.mark.parametrize(("level", "count"), [(36, 2), (35, 1)])
 def test_requeued_call_is_a_redelivery_after_an_older_call_joins(is_due_first, level, count):
     queue = UniqueShard(level)
     queue.subscribe(1)
@@ -74,7 +73,7 @@ def test_count_of_a_declined_call_stays_with_it_when_another_joins(is_newer, cou
     assert [(each.id, each.count) for each in queue.out] == [(newest, count)]
 
 
-@pytest.mark.parametrize(("level", "count"), [(Release.V0_4, 1), (Release.V0_3, 0)])
+@pytest.mark.parametrize(("level", "count"), [(36, 1), (35, 0)])
 def test_dead_letter_keeps_its_count_after_an_older_call_joins(level, count):
     queue = UniqueShard(level, dead_exchange="dead", ttl_ms=1000)
     queue.subscribe(1)

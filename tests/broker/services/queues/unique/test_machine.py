@@ -6,7 +6,6 @@ from broker.services.queues.finalize import pending
 from broker.services.queues.unique import unique_queue
 from broker.wire import commands as c
 from broker.wire.commands import Outcome
-from broker.wire.features import Release
 from broker.wire.key_limits import KeyLimits, Rate
 from broker.wire.keys import KEY_LOGGED
 from broker.wire.queues import DEAD_LETTER, ENDS_TASKS_LOGGED, Ending
@@ -155,8 +154,8 @@ def test_calls_beyond_merged_limit_are_superseded(monkeypatch: pytest.MonkeyPatc
     assert [queue.fate(id) for id in older] == expected
 
 
-@pytest.mark.parametrize("level", [Release.V0_4, Release.V0_5])
-def test_revoked_group_member_is_finalized_at_its_delivery_limit(level: Release) -> None:
+@pytest.mark.parametrize("level", [36, 37])
+def test_revoked_group_member_is_finalized_at_its_delivery_limit(level: int) -> None:
     queue = UniqueShard(level, delivery_limit=0)
     queue.subscribe(1)
     id = queue.call(None, is_awaited=True)
