@@ -56,4 +56,4 @@ def _setting(seed: int) -> Setting:
         "snapshot_part_bytes": random.choice([100, 1000]),
         "snapshot_bytes_per_s": random.choice([1_000, 10_000]),
     }
-    return replace(setting, config={**setting.config, **little}, earlier=True)
+    return replace(setting, config={**setting.config, **little})

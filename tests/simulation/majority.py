@@ -135,7 +135,7 @@ class MajorityPhase:
             return
         if way.startswith("full"):
             fill = node.fill_disk if way == "full disk" else node.fill_memory
-            fill(0 if node.earlier else 0.5)  # at an earlier level, it would block publishing
+            fill(0.5)
             return
         known = majority[0] if way == "bridge" else ""
         to = [(name, other) for other in others if other != known and way != "deaf"]

@@ -10,16 +10,12 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Protocol
 
-import msgspec
-
 from broker.config import Config, Peer, raft_id
 from broker.core.shard.opening import voters
 from broker.core.shard.shard import Shard
 from broker.server.engine import Engine
 from broker.server.resources import MEMORY_SHARE
 from broker.wire.commands import Batch
-from broker.wire.features import Release
-from broker.wire.peers import Detour, decode_peer_frame, encode_peer_frame
 from broker.wire.pressure import DISK, MEMORY, Gauge
 from raftlog.memory_store import MemoryStore
 from raftlog.messages import EntryKind
@@ -72,7 +68,6 @@ class SimNode:
         self.engine: Engine | None = None
         self.boots = 0
         self.paused = False
-        self.earlier = False  #: advertises the feature set of an older release
         self.held = False  #: stays down or paused until `repair` is called
         self.clients: dict[bytes, ClientEnd] = {}
         self.clock_skew_ms = 0
@@ -131,8 +126,6 @@ class SimNode:
             log=lambda text: self._world.note(f"{self.name}: {text}"),
         )
         self._endpoints = self.engine.endpoints()
-        if self.earlier:
-            self.engine._peers.roster._spread_first_copies = lambda: None
         self._inbox, self._busy, self._tick_waits, self.paused = [], False, False, False
         self._awake = self._ended_in_pause = False
         self._flush_at, self._idle_ticks, self._passed = None, 1, 0
@@ -421,8 +414,6 @@ class SimNode:
         node = self._route(target)
         if node is None:
             return  # listed as a member, but never started, or not at that address
-        if self.earlier:
-            frame = _as_earlier_release(frame)
 
         def deliver() -> None:
             node.take(partial(node.receive, frame))
@@ -432,13 +423,3 @@ class SimNode:
     def receive(self, frame: bytes, engine: Engine) -> None:
         """Pass a peer's frame to the engine."""
         engine.peer_frame(frame)
-
-
-def _as_earlier_release(data: bytes) -> bytes:
-    """Lower the feature level of a peer frame, and of the frames that it relays."""
-    frame = decode_peer_frame(data)
-    records = [
-        Detour(each.target, _as_earlier_release(each.frame)) if type(each) is Detour else each
-        for each in frame.records
-    ]
-    return encode_peer_frame(msgspec.structs.replace(frame, records=records, features=Release.V0_2))

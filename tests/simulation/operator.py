@@ -100,7 +100,6 @@ class Operator:
         node = scene.nodes[name] = scene.node(
             scene.world, scene.network, self._config(name), scene.nodes, founding=self._founding()
         )
-        node.earlier = scene.setting.earlier
         node.on_turn = scene.checker.check_iteration
         node.start()
         self._promote(name)

@@ -84,7 +84,6 @@ class Scenario:
         self.nodes: dict[str, SimNode] = {}
         for config in self.setting.configs():
             self.nodes[config.node_id] = self.node(self.world, self.network, config, self.nodes)
-            self.nodes[config.node_id].earlier = self.setting.earlier
         self.clients: dict[str, SimClient] = {}
         self.history = History()
         self.operator = Operator(self)

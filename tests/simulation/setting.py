@@ -33,8 +33,6 @@ class Setting:
     shards: int
     publishes_per_s: float  #: bursts per publisher, averaging two messages each
     config: dict[str, Any]
-    earlier: bool = False
-    """Use the feature level of 0.2.0, and move neither the first replicas nor their leaders."""
     zones: int = 0  #: the nodes are assigned to this many zones in turn
 
     @property

@@ -34,6 +34,4 @@ def transfer(scene: Scenario, shard: int, node: str) -> bool:
 )
 def choose_leaders(scene: Scenario, change: str, place: int, shard: int) -> bool:
     """Change leader placement as an operator would. Drained nodes may remain drained."""
-    if scene.setting.earlier:
-        return False
     return scene.operator.lead(change, place, (shard,) if change == "transfer" else ())

@@ -11,7 +11,6 @@ from dataclasses import replace
 from random import Random
 
 from broker.core.metadata.nodes import REPAIRS_MAX, NodeState
-from broker.wire.features import Release
 from tests.simulation.faults import CLUSTER
 from tests.simulation.repair.checks import RepairChecker
 from tests.simulation.repair.clones import SCRIPTED, Clone
@@ -128,7 +127,7 @@ class RepairScenario(Scenario):
         members = self.checker.members
         if members.version and members.is_settled():
             self._settled_size = len(members.in_state(NodeState.MEMBER))
-        if not self._is_founded and self.checker.books[0].machine.features >= Release.V0_3:
+        if not self._is_founded and self.checker.books[0].machine.features:
             self._is_founded = self.operator.is_cluster_healthy()
         for node in self.nodes.values():
             record = members.get(node.name)

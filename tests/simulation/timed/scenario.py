@@ -5,12 +5,11 @@ The recovery phase synchronizes the wall clocks and resumes all clients.
 """
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any, ClassVar
 
 from tests.simulation.scenario import WARM_UP_MS, Scenario
 from tests.simulation.schedule import Fault, FaultCatalog
-from tests.simulation.setting import Setting, draw_setting
+from tests.simulation.setting import Setting
 from tests.simulation.timed.client import TimedClient
 from tests.simulation.timed.faults import PAUSES, WILD
 
@@ -32,7 +31,6 @@ class TimedScenario(Scenario):
         """`lease_ms` is the typical lease duration; `wild` lets clocks exceed their bound."""
         self.lease_ms, self.wild = lease_ms, wild
         self.unsound: set[str] = set()  #: nodes and clients whose clocks exceeded the bound
-        setting = replace(setting or draw_setting(seed), earlier=True)
         super().__init__(seed, *arguments, setting=setting)
         chance = self.world.random_stream(f"{self.level}/clocks")
         for node in self.nodes.values():
