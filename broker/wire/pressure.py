@@ -63,7 +63,7 @@ class PressureReport(msgspec.Struct, frozen=True, array_like=True):
     gauges: tuple[Gauge, ...] = ()
     unwritten: int = 0  #: uncommitted bytes in the shards that the node leads
     largest: Usage | None = None  #: the largest user of the scarcest resource
-    log_ends: tuple[tuple[int, int], ...] = ()  #: only used by 0.2.0
+    log_ends: tuple[tuple[int, int], ...] = ()  #: unused; keeps the positions of the later fields
     can_cover: bool = False  #: the node stores all new entries, so a full peer may rely on it
     is_aside: bool = False  #: the node is full and takes no part in its shards
     full_shard: int = 0  #: a shard that the node leads is near `results_per_shard_max`; 0: none

@@ -13,7 +13,13 @@ ready for them:
     below OLDEST_PEER    a node holds the upgrade         this node stops
     below OLDEST_PEER    neither                          the level rises
     any other            a peer is below that level       the peer is ignored and asked to stop
+
+A client that is older than `OLDEST_PEER` gets no session.
 """
+
+import re
+from collections.abc import Mapping
+from typing import Final
 
 from broker.core.cluster.cluster import Cluster
 from broker.core.cluster.members.data_state import DataState, DataVerdict
@@ -21,8 +27,10 @@ from broker.core.cluster.replica_moves import majority
 from broker.core.shard.shard import Shard
 from broker.errors import ConfigError
 from broker.wire.base import FeaturesReach, SetLimits, UpgradeFinalize
-from broker.wire.features import NEWEST, OLDEST_PEER, Release
+from broker.wire.features import NEWEST, OLDEST_PEER
 from broker.wire.peers import PeerFrame
+
+_VERSION: Final = re.compile(r"[0-9]{1,9}\.[0-9]{1,9}\.[0-9]{1,9}")
 
 
 def raise_level(cluster: Cluster, shard: Shard) -> None:
@@ -34,7 +42,7 @@ def raise_level(cluster: Cluster, shard: Shard) -> None:
     elif shard is zero and not (cluster.holds_upgrade or cluster.outdated_node(NEWEST)):
         level = NEWEST
     if shard.machine.features < level:
-        shard.submit((UpgradeFinalize if level > Release.V0_2 else FeaturesReach)(int(level)))
+        shard.submit(UpgradeFinalize(int(level)))
 
 
 class VersionCheck:
@@ -83,7 +91,7 @@ class VersionCheck:
         return frame.features >= OLDEST_PEER and cluster.data.verdict is None
 
     def _stop_beside_older_peer(self, nodes: int) -> None:
-        """Stop unless older peers can be left behind. A 0.2.0 leader would replicate to them."""
+        """Stop unless older peers can be left behind. An `OLDEST_PEER` would replicate to them."""
         older = [name for name, level in self._heard.items() if level < OLDEST_PEER]
         is_minority = len(self._heard) - len(older) < majority(nodes)
         if older and (is_minority or OLDEST_PEER in self._heard.values()):
@@ -106,6 +114,27 @@ def _logged_level(zero: Shard) -> int | None:
     return level if exists or level else None
 
 
+def outdated_client_error(client: Mapping[str, str]) -> str:
+    """Return an error if a client's properties name a release before `OLDEST_PEER`, otherwise "".
+
+    `Hello` has no feature level, but every release sends its product and version. Other products
+    number their versions differently, so they are served.
+    """
+    if client.get("product") != "raftmq":
+        return ""
+    found, oldest = _VERSION.match(client.get("version", "")), OLDEST_PEER.version
+    if found is None or _numbers(found[0]) >= _numbers(oldest):
+        return ""
+    return (
+        f"this client has RaftMQ {found[0]}, which the cluster no longer serves: install RaftMQ "
+        f"{oldest} or later in the client's environment; see `raftmq manual upgrades`"
+    )
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(each) for each in version.split(".")]
+
+
 def outdated_message(name: str) -> str:
     """Return the message for a node that is below the cluster's level."""
     return (
@@ -115,16 +144,20 @@ def outdated_message(name: str) -> str:
 
 
 def _older_peer_message(name: str) -> str:
+    oldest = OLDEST_PEER.version
     return (
-        f"node {name} runs a version of RaftMQ before 0.2.0, which cannot run beside this one. "
-        "Either upgrade all nodes to 0.2.0 first, including this one, or stop all nodes before you "
-        "start this version; see `raftmq manual upgrades`"
+        f"node {name} runs a version of RaftMQ before {oldest}, which cannot run beside this one. "
+        f"Either upgrade all nodes to {oldest} first, including this one, which needs no downtime, "
+        f"or stop all nodes and then start this version. Clients need {oldest} or later too; see "
+        "`raftmq manual upgrades`"
     )
 
 
 def _held_message(name: str) -> str:
+    oldest = OLDEST_PEER.version
     return (
         f"node {name} has --hold-upgrades, but this node's data is from before a finalized upgrade "
-        "to 0.2.0, and this version cannot be rolled back that far. Either run `raftmq cluster "
-        "finalize` on 0.2.0 first, or remove the setting; see `raftmq manual upgrades`"
+        f"to {oldest}, and this version cannot be rolled back that far. Either upgrade all nodes "
+        f"to {oldest} and run `raftmq cluster finalize` first, or stop all nodes and then start "
+        "this version without the setting; see `raftmq manual upgrades`"
     )

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from broker.config import join_address
 from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.versions import outdated_client_error
 from broker.core.metadata.sessions import SessionRecord
 from broker.core.sessions.audit_log import AuditLog
 from broker.core.sessions.logins import (
@@ -338,6 +339,8 @@ class Handshakes:
         if hello.version != VERSION:
             text = f"protocol version {hello.version} is not supported; this node supports"
             return Code.NOT_ALLOWED, f"{text} {VERSION}"
+        if text := outdated_client_error(hello.client):
+            return Code.NOT_ALLOWED, text
         limit = config.name_bytes_max
         if len(hello.vhost.encode()) > limit or len(hello.user.encode()) > limit:
             text = f"vhost or user is longer than {limit} bytes (name_bytes_max)"

@@ -25,10 +25,8 @@ def test_history_keeps_one_hour_of_counter_deltas() -> None:
     history = RecentSamples()
     for row in range(ROWS + 5):
         history.complete_row(row * ROW_MS, totals(row * 7, row))
-    hour = history.hour()
-    assert hour.newest == ROWS + 4
-    assert hour.published == [7] * ROWS
-    assert hour.ready == list(range(5, ROWS + 5))
+    assert history.newest == ROWS + 4
+    assert history.recent_sum("commits", 2 * ROWS) == 7 * ROWS
     assert history.recent_sum("elections") == 7 * RECENT_ROWS
     assert history.growth("lock_waiters") == RECENT_ROWS - 1
 
@@ -37,7 +35,7 @@ def test_counts_during_gap_are_spread_over_missed_rows() -> None:
     history = RecentSamples()
     history.complete_row(ROW_MS, totals(10))
     history.complete_row(4 * ROW_MS, totals(18))
-    assert history.hour().published == [2, 2, 4]
+    assert [history.recent_sum("commits", rows) for rows in (1, 2, 3)] == [4, 6, 8]
 
 
 def test_history_resets_when_clock_goes_backward() -> None:
@@ -45,7 +43,7 @@ def test_history_resets_when_clock_goes_backward() -> None:
     for row in (5, 6, 7, 3, 4):
         assert history.is_due(row * ROW_MS)
         history.complete_row(row * ROW_MS, totals(row))
-    assert (history.newest, history.hour().published) == (4, [1])
+    assert (history.newest, history.recent_sum("commits")) == (4, 1)
 
 
 def test_status_includes_limits_and_health_indicators() -> None:

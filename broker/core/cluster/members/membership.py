@@ -227,7 +227,7 @@ class NodeList:
         level = self._versions.level
         if frame.features < level:
             self._log_rejection(name, "it runs an earlier version of RaftMQ: upgrade it")
-            # A registered node of an earlier release obeys only this code.
+            # A registered node obeys only this code.
             self._dismiss(peer, REMOVED_CODE, outdated_message(name), frame.disk)
             return None
         if not (level or self._versions.may_take_part(frame)):

@@ -5,9 +5,9 @@ from copy import deepcopy
 import pytest
 
 from broker.core.cluster.members.rebuilds import DAY_MS
+from broker.core.cluster.write_counts import WriteCounts
 from broker.core.metadata.nodes import REPAIRS_MAX
 from broker.wire.commands import Audit
-from broker.wire.features import Release
 from broker.wire.peers import Cause, RaftRecord
 from raftlog.messages import AppendRequest, decode_message
 from raftlog.write import GroupWrite
@@ -50,8 +50,9 @@ def test_old_copy_does_not_form_majority_with_restarted_peer():
     assert not any("is now the leader" in line for line in nodes.logs)
 
 
-def test_heartbeat_reveals_old_copy_while_counts_are_not_in_use():
-    nodes = settled(older={"n1": Release.V0_2})
+def test_heartbeat_reveals_old_copy_that_write_counts_miss(monkeypatch):
+    monkeypatch.setattr(WriteCounts, "accepts", lambda self, peer, frame: True)
+    nodes = settled()
     name = next(each for each in NODES if each != leader(nodes, 1))
     copy = deepcopy(nodes.disks[name])
     write(nodes, 5)

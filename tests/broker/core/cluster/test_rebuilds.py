@@ -9,7 +9,6 @@ from broker.core.cluster.founders import FounderAgreement, NextStep
 from broker.core.cluster.members.changes import OK
 from broker.core.cluster.members.identity import JoinAsk, founding_identity
 from broker.core.shard.opening import voters
-from broker.wire.features import Release
 from broker.wire.peers import Cause, RaftRecord, decode_peer_frame, encode_peer_frame
 from raftlog.memory_store import MemoryStore
 from tests.broker.core.cluster.membership import ask, is_settled, leader, promote, settled
@@ -196,12 +195,6 @@ def test_setting_leaves_rebuilds_to_operator():
     del nodes.engines["n3"]
     assert "--no-auto-repair" in request_rebuild(nodes, "n3").text
     rebuild(nodes, "n3", Cause.REQUESTED)
-
-
-def test_no_rebuild_before_upgrade_is_finalized():
-    nodes = settled(older={"n2": Release.V0_2})
-    del nodes.engines["n3"]
-    assert "not finalized" in request_rebuild(nodes, "n3").text
 
 
 def test_rebuilt_node_with_partial_node_list_is_no_fork_to_lagging_node():

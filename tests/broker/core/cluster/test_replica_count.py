@@ -7,8 +7,7 @@ from broker.core.cluster.members.changes import OK
 from broker.core.metadata.nodes import Members, MembersState
 from broker.errors import Code
 from broker.wire.commands import ReplicasSet, StandInsSet
-from broker.wire.features import Release
-from tests.broker.core.cluster.membership import ask, settled
+from tests.broker.core.cluster.membership import ask
 from tests.broker.core.cluster.rebuilding import start_rebuild
 from tests.broker.core.cluster.spare_nodes import SpareNodes
 
@@ -62,13 +61,6 @@ def test_factor_that_the_nodes_cannot_hold_is_rejected():
     assert f"{spare} is unavailable" in refusal(nodes, 4)
 
 
-def test_sizes_that_older_nodes_may_have_reported_get_a_larger_margin():
-    nodes = SpareNodes(4, older={"n1": Release.V0_3})
-    (spare,) = nodes.spares
-    nodes.outgrow(spare)
-    assert f"{spare} needs 6.1 MiB of free disk space" in refusal(nodes, 4)
-
-
 @pytest.mark.slow
 def test_raise_that_waits_for_a_dead_node_can_be_undone():
     nodes = stuck_raise()
@@ -82,14 +74,6 @@ def test_rebuilt_node_votes_while_a_raise_waits_for_a_dead_node():
     start_rebuild(nodes, nodes.home[0])
     running = {engine._cluster.raft_id for engine in nodes.engines.values()}
     nodes.run_until(lambda: set(nodes.view.placement.replica_sets[1].voters) == running)
-
-
-@pytest.mark.parametrize("older", ["n1", "n3"])
-def test_new_changes_are_rejected_until_all_nodes_are_upgraded(older):
-    nodes = settled(older={older: Release.V0_2})
-    why = f"{older} runs an earlier version"
-    assert why in ask(nodes, "replicas", "", replicas=2)[1]
-    assert why in ask(nodes, "add", "n4", 4, promote=True)[1]
 
 
 def test_outdated_commands_are_ignored_and_the_others_survive_a_checkpoint():

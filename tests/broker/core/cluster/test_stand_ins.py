@@ -6,7 +6,6 @@ import pytest
 
 from broker.core.cluster.members.changes import OK
 from broker.wire.commands import StandInsSet, encode
-from broker.wire.features import Release
 from broker.wire.peers import Cause
 from broker.wire.placement import with_stand_ins
 from tests.broker.core.cluster.membership import ask, is_settled, leader
@@ -143,9 +142,8 @@ def test_spare_without_space_is_not_used_until_it_has_some():
     assert nodes.rows
 
 
-@pytest.mark.parametrize("settings", [{"no_auto_repair": True}, {"older": {"n2": Release.V0_2}}])
-def test_nothing_moves_with_repair_off_or_before_an_upgrade_is_finalized(settings):
-    nodes = started(4, **settings)
+def test_nothing_moves_with_repair_off():
+    nodes = started(4, no_auto_repair=True)
     nodes.stop(nodes.home[0])
     nodes.run_for(LONG_S)
     assert not nodes.rows

@@ -11,7 +11,6 @@ from broker.core.cluster.members.changes import OK
 from broker.core.cluster.write_budget import WriteBudget
 from broker.health.observations import observe
 from broker.services.results.machine import ResultMachine
-from broker.wire.features import Release
 from broker.wire.peers import Cause, Groups, RaftRecord, decode_peer_frame, encode_peer_frame
 from broker.wire.pressure import DISK, MEMORY, STORE, Gauge
 from raftlog.memory_store import MemoryGroup
@@ -115,9 +114,9 @@ def test_one_full_node_rejects_and_evicts_nothing_and_returns_with_space(resourc
     assert (result_count(cluster, "n3"), times_aside(cluster)) == (20, 1)
 
 
-@pytest.mark.parametrize("other", ["full", "out of memory", "down", "older"])
+@pytest.mark.parametrize("other", ["full", "out of memory", "down"])
 def test_full_node_rejects_publishes_unless_both_others_can_cover(other):
-    cluster, client = started(older={"n2": Release.V0_2} if other == "older" else None)
+    cluster, client = started()
     if other == "down":
         del cluster.engines["n2"]
     cluster.run(4 * TICKS_PER_S)

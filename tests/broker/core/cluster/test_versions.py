@@ -8,12 +8,15 @@ from msgspec import structs
 from broker.core.cluster.cluster import NOT_FINALIZED
 from broker.core.cluster.members.changes import OK
 from broker.core.cluster.members.data_state import DataState
-from broker.errors import ConfigError, FormatTooNew
-from broker.wire.commands import FeaturesReach, UpgradeFinalize
-from broker.wire.features import NEWEST, Release
+from broker.errors import Code, ConfigError, FormatTooNew
+from broker.protocol import Denied, Welcome
+from broker.wire.commands import UpgradeFinalize
+from broker.wire.features import NEWEST, OLDEST_PEER
 from broker.wire.peers import decode_peer_frame, encode_peer_frame
 from tests.broker.core.cluster.membership import ask, settled, start_new
-from tests.broker.three_nodes import NODES, ThreeNodes, write_older_logs
+from tests.broker.three_nodes import NODES, ThreeNodes, hello, write_older_logs
+
+TOO_OLD = OLDEST_PEER - 1
 
 
 def levels(cluster):
@@ -51,7 +54,7 @@ def stored_in(request):
 
 @pytest.fixture
 def older(stored_in):
-    """Return a stopped cluster with the data of a release before 0.2.0."""
+    """Return a stopped cluster with the data of a release before `OLDEST_PEER`."""
     with pytest.MonkeyPatch.context() as patch:
         write_older_logs(patch)
         cluster = settled(**stored_in)
@@ -72,9 +75,9 @@ def test_new_cluster_has_all_features_without_its_last_founder(hold_upgrades, st
 
 
 def test_level_rises_when_last_node_is_upgraded():
-    cluster = ThreeNodes(older={"n3": Release.V0_2})
+    cluster = ThreeNodes(older={"n3": OLDEST_PEER})
     cluster.run(40)
-    assert (levels(cluster), awaits_finalization(cluster)) == ({Release.V0_2}, {False})
+    assert (levels(cluster), awaits_finalization(cluster)) == ({OLDEST_PEER}, {False})
     assert "runs an earlier version" in ask(cluster, "finalize", "")[1]
     cluster.older.clear()
     for _ in range(60):
@@ -83,30 +86,21 @@ def test_level_rises_when_last_node_is_upgraded():
     assert levels(cluster) == {NEWEST}
 
 
-def test_every_shard_logs_new_level_with_command_that_stops_older_nodes():
-    cluster = ThreeNodes(older={"n3": Release.V0_2})
-    cluster.older.clear()
-    cluster.run(60)
-    for shard in cluster.start("n1").shards.values():
-        logged = [each for each in shard.unapplied_commands() if isinstance(each, FeaturesReach)]
-        assert set(logged) == {FeaturesReach(31), UpgradeFinalize(int(NEWEST))}
-
-
 def test_level_stays_while_version_of_a_node_is_unknown():
-    cluster = ThreeNodes(older={"n3": Release.V0_2})
+    cluster = ThreeNodes(older={"n3": OLDEST_PEER})
     cluster.engines.clear()
     restart(cluster, "n1", "n2")
     cluster.run(100)
-    assert levels(cluster) == {Release.V0_2}
+    assert levels(cluster) == {OLDEST_PEER}
     assert "node n3 has been unreachable" in ask(cluster, "finalize", "")[1]
 
 
 def test_one_node_holds_upgrade_until_finalized():
-    cluster = ThreeNodes(older={"n2": Release.V0_2})
+    cluster = ThreeNodes(older={"n2": OLDEST_PEER})
     restart(cluster, "n2", hold_upgrades=True)
     cluster.older.clear()
     cluster.run(100)
-    assert (levels(cluster), awaits_finalization(cluster)) == ({Release.V0_2}, {True})
+    assert (levels(cluster), awaits_finalization(cluster)) == ({OLDEST_PEER}, {True})
     assert {each._cluster.lacks(NEWEST) for each in cluster.engines.values()} == {NOT_FINALIZED}
     assert ask(cluster, "finalize", "", at="n3")[0] == OK
     # No command that needs the level may reach a shard's log before the level does.
@@ -118,7 +112,7 @@ def test_one_node_holds_upgrade_until_finalized():
 
 def test_older_data_is_upgraded_even_while_a_node_is_down(older):
     restart(older, "n1", "n2")
-    older.run_until(lambda: levels(older) == {Release.V0_2})
+    older.run_until(lambda: levels(older) == {OLDEST_PEER})
     restart(older, "n3")
     older.run_until(lambda: levels(older) == {NEWEST})
 
@@ -126,14 +120,14 @@ def test_older_data_is_upgraded_even_while_a_node_is_down(older):
 @pytest.mark.parametrize(
     ("header", "advice"),
     [
-        ({"features": Release.V0_2_PREVIEW}, "node n3 runs a version of RaftMQ before 0.2.0"),
-        ({"features": Release.V0_2, "holds_upgrade": True}, "node n3 has --hold-upgrades"),
+        ({"features": TOO_OLD}, "node n3 runs a version of RaftMQ before 0.5.0"),
+        ({"features": OLDEST_PEER, "holds_upgrade": True}, "node n3 has --hold-upgrades"),
     ],
 )
 def test_node_with_older_data_writes_nothing_and_stops_beside_unready_peer(older, header, advice):
     before = log_ends(older, "n1")
     advertise(older, "n3", **header)
-    older.older["n2"] = Release.V0_2
+    older.older["n2"] = OLDEST_PEER
     restart(older, "n1", "n2")
     config = older.configs["n1"]
     older.run(config.link_lost_ms // config.tick_ms - 2)  # long enough for an election
@@ -145,18 +139,18 @@ def test_node_with_older_data_writes_nothing_and_stops_beside_unready_peer(older
 
 
 def test_upgraded_majority_leaves_older_node_behind(older):
-    advertise(older, "n3", features=Release.V0_2_PREVIEW)
+    advertise(older, "n3", features=TOO_OLD)
     restart(older, *NODES)
     older.run_until(lambda: older.engines["n3"].verdict)
     assert {shard.machine.features for shard in older.engines.pop("n3").shards.values()} == {0}
-    older.run_until(lambda: levels(older) == {Release.V0_2})
+    older.run_until(lambda: levels(older) == {OLDEST_PEER})
     assert not any(each.verdict for each in older.engines.values())
 
 
 @pytest.mark.parametrize("is_finalized", [False, True])
 def test_node_joins_held_cluster_only_if_older_upgrade_is_finalized(monkeypatch, is_finalized):
     write_older_logs(monkeypatch)
-    cluster = settled(older={"n3": Release.V0_2})
+    cluster = settled(older={"n3": OLDEST_PEER})
     if is_finalized:
         monkeypatch.undo()
     cluster.run(40)
@@ -172,7 +166,7 @@ def test_upgrade_of_older_data_cannot_be_held(older):
         restart(older, "n1", hold_upgrades=True)
 
 
-@pytest.mark.parametrize("release", [Release.V0_2_PREVIEW, Release.V0_2])
+@pytest.mark.parametrize("release", [TOO_OLD, OLDEST_PEER])
 def test_only_outdated_node_stops_even_if_all_nodes_restart(release, stored_in):
     cluster = settled(**stored_in)
     cluster.run(40)
@@ -190,7 +184,7 @@ def test_only_outdated_node_stops_even_if_all_nodes_restart(release, stored_in):
 
 def test_outdated_node_cannot_join():
     cluster = settled()
-    advertise(cluster, "n4", features=Release.V0_2)
+    advertise(cluster, "n4", features=OLDEST_PEER)
     ask(cluster, "add", "n4", 4)
     new = start_new(cluster, "n4", 4)
     cluster.run_until(lambda: new.verdict)
@@ -205,3 +199,28 @@ def test_log_and_checkpoint_of_later_release_are_rejected():
     machine.features = NEWEST + 1
     with pytest.raises(FormatTooNew, match="reinstall the later version"):
         machine.restore(machine.snapshot())
+
+
+@pytest.mark.parametrize(
+    ("client", "is_served"),
+    [
+        ({"product": "raftmq", "version": "0.1.0"}, False),
+        ({"product": "raftmq", "version": "0.2.0.dev0+ge932b954"}, False),
+        ({"product": "raftmq", "version": "0.4.12"}, False),
+        ({"product": "raftmq", "version": "0.5.0"}, True),
+        ({"product": "raftmq", "version": "0.10.0"}, True),
+        ({"product": "raftmq", "version": "1.0.0"}, True),
+        ({"product": "raftmq", "version": "9" * 5000 + ".0.0"}, True),
+        ({"product": "raftmq"}, True),
+        ({"product": "another client", "version": "0.1.0"}, True),
+    ],
+)
+def test_client_is_denied_only_if_it_names_an_unsupported_release(client, is_served):
+    cluster = ThreeNodes()
+    answers = []
+    cluster.on_client = lambda node, identity, responses: answers.extend(responses)
+    cluster.send_as("n1", b"other", structs.replace(hello(), token=b"t" * 16, client=client))
+    cluster.run(5)
+    denied = [each for each in answers if isinstance(each, Denied)]
+    assert any(isinstance(each, Welcome) for each in answers) == is_served
+    assert [each.code for each in denied] == ([] if is_served else [Code.NOT_ALLOWED])

@@ -16,7 +16,6 @@ from broker.core.shard.sessions import AppliedOperations
 from broker.services.locks import lapses
 from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as c
-from broker.wire.features import Feature, Release
 from broker.wire.locks import Mode
 from broker.wire.metadata import SILENCE_GRACE
 from broker.wire.resends import RESEND, RESEND_LOGGED
@@ -186,15 +185,6 @@ def test_late_suspension_asks_client_to_attach():
     assert [each.shard for each in worker.received(p.Resync)] == [1]
 
 
-def test_nothing_new_is_logged_beside_older_node():
-    cluster = start(older={"n3": Release.V0_2})
-    consumer(cluster).go_silent()
-    wait(cluster, 3)
-    Party(cluster, "producer").publish()
-    assert ready(cluster) == 0
-    assert cluster.leader_replica(1).machine.features < Feature.INTERRUPTIONS
-
-
 @pytest.mark.parametrize(("seconds", "is_taken"), [(2, False), (7, True)])
 def test_exclusive_name_is_released_after_ordinary_grace_period(seconds, is_taken):
     cluster = start()
@@ -224,9 +214,8 @@ def test_resend_in_new_session_is_queued_once(was_applied):
     assert ready(cluster) == 1
 
 
-@pytest.mark.parametrize(("older", "last"), [({"n3": Release.V0_4}, 2), (None, 1)])
-def test_workflow_step_outlasts_its_window_once_all_nodes_are_upgraded(older, last):
-    cluster = start(older=older)
+def test_workflow_step_outlasts_its_window():
+    cluster = start()
     party = Party(cluster, "party")
     party.send(p.DeclareQueue, "tasks")
     counts = []
@@ -234,7 +223,7 @@ def test_workflow_step_outlasts_its_window_once_all_nodes_are_upgraded(older, la
         party.publish({RESEND: [[], 7, window_ms]})
         counts.append(ready(cluster))
         wait(cluster, pause_s)
-    assert counts == [1, 1, 1, 1, last]
+    assert counts == [1] * 5
 
 
 def test_recreated_queue_accepts_step_again():
