@@ -111,7 +111,7 @@ def round_trip(port: int, queue: str, payload: bytes) -> bytes:
         client.ask(protocol.DeclareQueue(client.next_seq(), queue))
         done = client.ask(protocol.Publish(client.next_seq(), "", queue, True, 0, None, payload))
         assert isinstance(done, protocol.Confirmed), done
-        got = client.ask(protocol.Get(client.next_seq(), queue))
+        got = client.ask(protocol.FetchMessage(client.next_seq(), queue))
         assert isinstance(got, protocol.Fetched), got
         acked = client.ask(
             protocol.SettleMessages(client.next_seq(), got.shard, got.queue, 0, (got.id,))

@@ -57,7 +57,7 @@ def test_backpressure_rejects_publishes_but_not_settlements() -> None:
     (delivery,) = [
         answer
         for answer in node.send(p.Publish(3, "", "q", False, 0, None, b"a"))
-        if isinstance(answer, p.Delivery)
+        if isinstance(answer, p.MessageDelivery)
     ]
     body = b"x" * (1 << 18)
     flood = [p.Publish(10 + n, "", "q", False, 0, None, body) for n in range(7)]
@@ -94,17 +94,17 @@ def test_redeliveries_triggered_by_held_message_reports_are_rate_limited() -> No
     node.send(hello(0))
     node.send(p.DeclareQueue(1, "q"))
     node.send(p.Consume(2, 1, "q", 1), p.Publish(3, "", "q", False, 0, None, b"a"))
-    floods = [p.Held(10 + n, 1, ()) for n in range(100)]
-    again = [a for a in node.send(*floods) if isinstance(a, p.Delivery)]
+    floods = [p.AttachSession(10 + n, 1, ()) for n in range(100)]
+    again = [a for a in node.send(*floods) if isinstance(a, p.MessageDelivery)]
     assert len(again) == ATTACHES_PER_SECOND
     node.engine.tick(node.now_ms + 1000)
-    assert any(isinstance(a, p.Delivery) for a in node.send(p.Held(200, 1, ())))
+    assert any(isinstance(a, p.MessageDelivery) for a in node.send(p.AttachSession(200, 1, ())))
 
 
 def test_held_message_report_for_unknown_shard_is_rejected_and_leaves_no_state() -> None:
     node = LoneNode(Config(shards=2))
     node.send(hello(0))
-    answers = node.send(*(p.Held(10 + n, 2 + n, ()) for n in range(100)))
+    answers = node.send(*(p.AttachSession(10 + n, 2 + n, ()) for n in range(100)))
     assert sum(isinstance(a, p.RefusedAnswer) for a in answers) == 100
     (local,) = node.engine._clients.sessions.by_session.values()
     assert not local.attach_times_ms

@@ -94,7 +94,7 @@ class Consumer:
         three_nodes.send(p.DeclareQueue(1, "q"), p.Consume(2, 1, "q", window))
         self.seq = 2
         told = three_nodes.send(*[self.publish() for _ in range(messages)])
-        self.held = [each for each in told if isinstance(each, p.Delivery)]
+        self.held = [each for each in told if isinstance(each, p.MessageDelivery)]
         three_nodes.flushes_at_once = False
 
     def publish(self) -> p.Publish:
@@ -146,7 +146,7 @@ def test_deferred_ack_becomes_urgent_when_message_arrives() -> None:
     three_nodes.on_frame = overhear
     told = three_nodes.send(consumer.publish())
     assert not settlement
-    assert any(isinstance(each, p.Delivery) for each in told)
+    assert any(isinstance(each, p.MessageDelivery) for each in told)
 
 
 def test_requeue_is_proposed_immediately() -> None:

@@ -83,7 +83,7 @@ def test_consumer_is_canceled_if_queue_was_deleted_while_disconnected(
     cluster.lose("n1", ann.identity)
     bob.ask(p.DeleteQueue(bob.next(), queue))
     reconnect(ann, own)
-    ann.ask(p.Held(ann.next(), shard, (), (1,)))
+    ann.ask(p.AttachSession(ann.next(), shard, (), (1,)))
     cluster.run(100)
     assert p.Cancelled(1) in ann.heard
 
@@ -111,7 +111,7 @@ def test_consumer_is_canceled_if_leader_fails_after_deleting_queue(
     cluster.run(20)
     assert delete.seq in bob.answers
     assert any(isinstance(a, p.Resync) and a.shard == shard for a in ann.heard)
-    ann.ask(p.Held(ann.next(), shard, (), (1,)))
+    ann.ask(p.AttachSession(ann.next(), shard, (), (1,)))
     cluster.run(100)
     assert p.Cancelled(1) in ann.heard
 

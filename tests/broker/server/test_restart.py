@@ -65,7 +65,7 @@ def test_restarted_node_has_same_state_and_messages() -> None:
     deliveries = [
         answer.payload[:4].rstrip(b"\0")
         for answer in again.send(p.Consume(1, 1, "q", 100))
-        if isinstance(answer, p.Delivery)
+        if isinstance(answer, p.MessageDelivery)
     ]
     assert deliveries == [b"%d" % number for number in range(10)] + [b"last"]
 

@@ -83,7 +83,7 @@ def test_stalled_leader_is_replaced_and_serves_nothing_stale(
             publisher.wait_more(100)
             client.delete_queue("gone")
             asleep.send_operations(protocol.DeclareQueue(2, "gone", passive=True))
-            asleep.send_operations(protocol.Get(3, "gone"))
+            asleep.send_operations(protocol.FetchMessage(3, "gone"))
             eventually(lambda: time.monotonic() - began > STILL_S, STILL_S + 1, "its sleep to end")
             wake()
             answers = _all_answers(asleep)

@@ -149,16 +149,16 @@ def operations() -> list[protocol.AnyOperation]:
         p.Consume(seq=2, consumer=big, queue="\x00" * 300, window=big),
         p.Cancel(seq=3, shard=9999, consumer=5),
         p.Cancel(seq=4, shard=-1, consumer=5),
-        p.SetWindow(seq=5, shard=9999, consumer=5, window=10),
-        p.SetWindow(seq=6, shard=0, consumer=5, window=-10),
+        p.CreditConsumer(seq=5, shard=9999, consumer=5, window=10),
+        p.CreditConsumer(seq=6, shard=0, consumer=5, window=-10),
         p.SettleMessages(seq=7, shard=9999, queue=1, outcome=0, ids=(1, 2, 3)),
         p.SettleMessages(seq=8, shard=1, queue=-1, outcome=99, ids=(-1, big)),
         p.SettleMessages(seq=9, shard=1, queue=1, outcome=0, ids=()),
-        p.Held(seq=10, shard=9999, held=((1, 1),)),
-        p.Held(seq=11, shard=0, held=((big, -1),)),
-        p.Held(seq=12, shard=protocol.MEMORY_SHARD, held=((1, 1),)),
-        p.Get(seq=13, queue=""),
-        p.Get(seq=-14, queue="q" * 100_000),
+        p.AttachSession(seq=10, shard=9999, held=((1, 1),)),
+        p.AttachSession(seq=11, shard=0, held=((big, -1),)),
+        p.AttachSession(seq=12, shard=protocol.MEMORY_SHARD, held=((1, 1),)),
+        p.FetchMessage(seq=13, queue=""),
+        p.FetchMessage(seq=-14, queue="q" * 100_000),
         p.DeclareExchange(seq=15, name="", kind="direct"),
         p.DeclareExchange(seq=16, name="odd", kind="no such kind"),
         p.DeleteExchange(seq=17, name=""),
@@ -246,7 +246,7 @@ def test_node_survives_data_nested_to_decoder_limit(calm_cluster: Cluster, what:
         protocol.BindQueue(2, "twice", "amq.direct", "key"),
         protocol.Publish(2, "", "twice", True, 0, None, b"body"),
         protocol.PurgeQueue(2, "twice"),
-        protocol.Get(2, "twice"),
+        protocol.FetchMessage(2, "twice"),
         protocol.DeleteQueue(2, "twice"),
     ],
     ids=lambda operation: type(operation).__name__,
@@ -289,11 +289,11 @@ def test_duplicate_routing_id_cannot_use_other_clients_session(calm_cluster: Clu
         first.open_session()
         first.ask(protocol.DeclareQueue(1, "till"))
         first.ask(protocol.Publish(2, "", "till", True, 0, None, b"card 4711"))
-        second.send_operations(protocol.Get(51, "till"))
+        second.send_operations(protocol.FetchMessage(51, "till"))
         (denied,) = second.answers()
         assert isinstance(denied, protocol.Denied)
         assert denied.text == "a new connection must begin with Hello"
-        fetched = first.ask(protocol.Get(3, "till"))
+        fetched = first.ask(protocol.FetchMessage(3, "till"))
         assert isinstance(fetched, protocol.Fetched)
         assert fetched.payload == b"card 4711"
 
@@ -310,7 +310,7 @@ def test_session_token_of_invalid_length_is_denied(calm_cluster: Cluster, size: 
     "operation",
     [
         protocol.SettleMessages(1, 1, 1, 0, (1,) * (protocol.IDS_MAX + 1)),
-        protocol.Held(1, 1, ((1, 1),) * (protocol.HELD_MAX + 1)),
+        protocol.AttachSession(1, 1, ((1, 1),) * (protocol.HELD_MAX + 1)),
     ],
     ids=lambda operation: type(operation).__name__,
 )

@@ -34,7 +34,7 @@ def ticks(shard: Shard) -> int:
 
 
 def deliveries(three_nodes: ThreeNodes) -> int:
-    return sum(isinstance(answer, p.Delivery) for answer in three_nodes.told)
+    return sum(isinstance(answer, p.MessageDelivery) for answer in three_nodes.told)
 
 
 def answers(three_nodes: ThreeNodes) -> list[p.AnyAnswer]:

@@ -88,7 +88,7 @@ class RestoredLeaderCluster:
     def get_all(self, seq: int) -> list[tuple[bytes, int]]:
         """Fetch all ready messages and return `(body, delivery count)` for each, in order."""
         found = []
-        while isinstance(fetched := self.ask(p.Get(seq, "q")), p.Fetched):
+        while isinstance(fetched := self.ask(p.FetchMessage(seq, "q")), p.Fetched):
             found.append((p.decode_content(fetched.payload).body, fetched.count))
             seq += 1
         return found
@@ -162,7 +162,7 @@ def test_requeued_messages_keep_position_and_priority_after_restore(
 ) -> None:
     for number, priority in enumerate([0, 9, 5, 9, 0]):
         absence.publish(10 + number, b"%d" % number, priority)
-    taken = [absence.ask(p.Get(20 + number, "q")) for number in range(4)]
+    taken = [absence.ask(p.FetchMessage(20 + number, "q")) for number in range(4)]
     for number, fetched in enumerate(taken[::-1]):
         settle = p.SettleMessages(
             30 + number, 1, fetched.queue, int(Outcome.REQUEUE), (fetched.id,)
@@ -175,4 +175,4 @@ def test_requeued_messages_keep_position_and_priority_after_restore(
     found = absence.get_all(100)
     assert found[:5] == [(b"1", 2), (b"3", 2), (b"2", 2), (b"0", 2), (b"4", 1)]
     assert found[5:] == [(b"later", 1)] * 20
-    assert absence.ask(p.Get(400, "nowhere")).code == Code.NOT_FOUND
+    assert absence.ask(p.FetchMessage(400, "nowhere")).code == Code.NOT_FOUND

@@ -66,7 +66,7 @@ def talk_of(number: int) -> list[p.AnyOperation]:
         p.Publish(21, "reply.celery.pidbox", f"replies-{number}", False, 0, None, b"pong"),
         p.Publish(22, "celeryev", "worker.heartbeat", False, 0, None, b"beat"),
         p.Publish(23, "", "work", False, 0, None, b"task"),
-        p.Get(24, "work"),
+        p.FetchMessage(24, "work"),
         p.Inspect(25, "queues"),
     ]
 

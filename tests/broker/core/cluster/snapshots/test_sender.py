@@ -87,7 +87,7 @@ def test_bodies_acknowledged_since_checkpoint_are_not_sent() -> None:
     giver = SnapshotSource()
     giver.publish(b"a", b"b", b"c")
     index = giver.shard.applied
-    (_, replied) = giver.node.send(p.Get(90, "q"), p.Get(91, "q"))
+    (_, replied) = giver.node.send(p.FetchMessage(90, "q"), p.FetchMessage(91, "q"))
     assert isinstance(replied, p.Fetched)
     giver.node.send(p.SettleMessages(92, SHARD, replied.queue, 0, (replied.id,)))
     assert payloads(giver.pull_all(index)) == [b"a", b"c"], "in-flight messages are live"
