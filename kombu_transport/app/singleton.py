@@ -206,7 +206,7 @@ class SingletonTask(Task):
         request = self.request
         if request.called_directly or request.is_eager or hasattr(request, HAS_ENDED):
             return False
-        if self.request_stack.top is None:  # celery-aio-pool leaves the last request in place
+        if self.request_stack.top is None:  # a custom pool may leave its last request in place
             active = getattr(sys.modules.get("celery.worker.state"), "active_requests", ())
             if all(each.id != request.id for each in active):
                 return False
@@ -218,7 +218,7 @@ class SingletonTask(Task):
         return hold if hold and hold.task is self and not hold.is_in_function else None
 
     async def _await_with_lock(self, body: Any, locked: Callable[..., Any]) -> Any:
-        """Take the lock again for a body that a pool such as celery-aio-pool runs afterward."""
+        """Take the lock again for a body that a custom pool awaits afterward."""
         loop = asyncio.get_running_loop()
 
         def wait_for_body() -> Any:

@@ -282,8 +282,7 @@ class RaftMQScheduler(Scheduler):
         try:
             is_due, delay = self.is_due(entry)
             # After a run, the delay may be all that prevents an immediate rerun. Crontabs are
-            # exempt: they check the last run themselves, and before Celery 5.7 their delay ignores
-            # daylight saving transitions.
+            # exempt, because they check the last run themselves.
             is_binding = is_due and not isinstance(entry.schedule, crontab)
             longest = POLL_MAX_S if is_binding else self.max_interval
             delay = self.max_interval if delay is None else min(longest, float(delay))

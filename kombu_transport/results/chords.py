@@ -572,8 +572,7 @@ class ChordMixin:
         return value
 
     def _chord_ttl(self) -> float:
-        # Celery's built-in backends honor this setting since 5.7.
-        expires = self.app.conf.get("result_chord_expires")
+        expires = self.app.conf.result_chord_expires
         if expires is not None:
             expires = self.prepare_expires(expires, type=int)
         return float((self.expires if expires is None else expires) or 0)

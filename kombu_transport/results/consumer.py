@@ -482,7 +482,7 @@ class ResultConsumer(BaseResultConsumer):
                     self._rejection = time.monotonic(), error
             if self.is_threaded:
                 raise ResultsUnavailable(f"cannot receive results: {error}") from error
-            # This is Celery's shared drainer greenlet. Before Celery 5.7, an error would kill it.
+            # This is Celery's shared drainer greenlet, which would log a traceback every second.
             if not is_exiting():
                 logger.error("cannot receive results: %s; retrying in %g s", error, RETRY_DELAY_S)
             time.sleep(RETRY_DELAY_S)

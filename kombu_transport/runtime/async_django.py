@@ -14,8 +14,8 @@ from contextvars import copy_context
 def send_queries_to(executor: Executor) -> None:
     """Have `sync_to_async` use an executor in the current context, which must keep it alive.
 
-    By default, all coroutines would share one thread, connection and tenant. Since asgiref 3.14,
-    this is what `ThreadSensitiveContext(executor=executor)` does.
+    By default, all coroutines would share one thread, connection and tenant. asgiref's
+    `ThreadSensitiveContext(executor=executor)` does the same, but only in an `async with` block.
     """
     if (asgiref := sys.modules.get("asgiref.sync")) is None:
         return

@@ -42,7 +42,7 @@ def own_settings(conf: Any) -> Any:
 
 def _has_defaults(conf: Any) -> bool:
     """Return False for a view without Celery's defaults, such as that of `celery report`."""
-    # Only the defaults set this to None. Before Celery 5.7, `in` would miss its legacy name.
+    # Only the defaults set this to None.
     return ConfigurationView({}, conf.maps[-1:], conf._keys).get("worker_agent", ...) is None
 
 

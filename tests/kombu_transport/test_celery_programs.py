@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 from celery import Celery, group
 
-from tests.kombu_transport.versions import needs_batches
 from tests.support.celery_app import CONFIGURATION, URL, add, fail, record
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import (
@@ -150,7 +149,6 @@ def test_rpc_reply_queue_is_deleted_when_consumer_stops(
 # --- tasks in batches ---------------------------------------------------------------------
 
 
-@needs_batches
 def test_batched_tasks_run_and_aborted_batch_is_discarded(
     app: Celery, worker: Worker, queue: str, tmp_path: Path
 ) -> None:

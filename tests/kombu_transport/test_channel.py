@@ -13,7 +13,6 @@ from kombu import Connection, Consumer, Exchange, Message, Producer, Queue
 
 from kombu_transport.channel import Channel
 from kombu_transport.declaring import QUEUES_MIN, declare_for_worker, declare_queues
-from tests.kombu_transport.versions import needs_batches
 from tests.support.cluster import Cluster
 
 Connect = Callable[..., Connection]
@@ -190,7 +189,6 @@ def test_message_expires_after_its_expiration(connection: Connection, queue: Que
     assert queue.get() is None
 
 
-@needs_batches
 def test_batch_is_sent_when_full_or_flushed(connection: Connection, queue: Queue) -> None:
     producer = Producer(queue.channel)
     count = lambda: queue.queue_declare(passive=True).message_count  # noqa: E731
@@ -205,7 +203,6 @@ def test_batch_is_sent_when_full_or_flushed(connection: Connection, queue: Queue
     assert producer.supports_batch_publish
 
 
-@needs_batches
 def test_failed_batch_is_discarded(connection: Connection, queue: Queue) -> None:
     producer = Producer(queue.channel)
     with pytest.raises(TypeError), producer.batch():

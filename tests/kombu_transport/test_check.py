@@ -12,7 +12,6 @@ from importlib.util import find_spec
 from types import SimpleNamespace
 
 import amqp
-import kombu
 import pytest
 from celery import Celery, Task
 from celery.app.defaults import DEFAULTS
@@ -188,7 +187,7 @@ def test_recommended_settings_have_no_findings(url):
         (REDIS, {"task_default_priority": "high"}, Rule.PRIORITY_RANGE),
         (REDIS, queue(message_ttl=1.5), Rule.QUEUE_LIMITS),
         (REDIS, queue(queue_arguments={"x-running": 1}), Rule.QUEUE_LIMITS),
-        (REDIS, queue(expires=60), Rule.QUEUE_LIMITS if kombu.VERSION < (5, 7) else None),
+        (REDIS, queue(expires=60), None),
         (REDIS, queue(queue_arguments={"x-overflow": "drop-head", "x-delivery-limit": -1}), None),
         (REDIS, queue(queue_arguments={"x-max-lenght": 1}), None),
         (AMQP, queue(queue_arguments={"x-message-deduplication": True}), Rule.QUEUE_ARGUMENT),
@@ -356,16 +355,8 @@ def test_command_succeeds_with_only_notes(tmp_path):
 
 @pytest.mark.slow
 def test_command_reports_periodic_tasks_left_in_database(tmp_path):
-    pytest.importorskip("django_celery_beat")
     done = run_check(
         tmp_path, INSTALLED_APPS=["django_celery_beat"], CELERY_BEAT_SCHEDULER="raftmq"
     )
     assert done.returncode == 1
     assert "import-schedules" in done.stdout, done.stderr
-
-
-@pytest.mark.parametrize(("version", "expected"), [((5, 6, 3), [Rule.REDIS_CHORDS]), ((5, 7), [])])
-def test_redis_results_can_lose_chords_before_celery_5_7(monkeypatch, version, expected):
-    monkeypatch.setattr("celery.VERSION", version)
-    app = Celery(broker="raftmq://127.0.0.1//", backend="redis://127.0.0.1", set_as_current=False)
-    assert [each.rule for each in check_app(app) if each.rule is Rule.REDIS_CHORDS] == expected

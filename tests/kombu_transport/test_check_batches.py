@@ -1,7 +1,8 @@
 """Tests of the warning about batches of celery-batches that cannot fill."""
 
 import pytest
-from celery import Celery, Task
+from celery import Celery
+from celery_batches import Batches
 
 from kombu_transport import safe_defaults
 from kombu_transport.check.application import check_app
@@ -10,8 +11,6 @@ from kombu_transport.config.rules import Level, Rule
 from raftmq.pytest_plugin import _raftmq_node, raftmq_url, raftmq_worker
 
 __all__ = ["_raftmq_node", "raftmq_url", "raftmq_worker"]
-
-Batches = type("Batches", (Task,), {"__module__": "celery_batches"})
 
 
 def make_app(**settings):

@@ -5,7 +5,6 @@ The project's checks run in a subprocess, because Django can be configured only 
 
 import subprocess
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -16,12 +15,7 @@ from tests.support.entry_points import python_path
 PROJECT = "tests/kombu_transport/django_project"
 
 
-HAS_TASKS = find_spec("django") and (find_spec("django.tasks") or find_spec("django_tasks"))
-
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(not HAS_TASKS, reason="Django before version 6, without django-tasks"),
-]
+pytestmark = pytest.mark.slow
 
 WITHOUT_PROJECT = """
 import sys

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from celery import VERSION, Celery
+from celery import Celery
 from kombu import Connection, Consumer, Message, Producer, Queue
 from kombu.exceptions import OperationalError
 
@@ -81,8 +81,6 @@ def test_revoke_raises_if_an_outage_follows_its_broadcast(tmp_path, monkeypatch)
 
 @pytest.mark.parametrize("start", ["fork", long_case("spawn")])
 def test_unused_pool_process_survives_the_loss_of_the_only_node_in_its_url(tmp_path, start):
-    if start == "spawn" and VERSION < (5, 7):
-        pytest.skip("needs Celery 5.7")
     with Cluster(tmp_path) as cluster:
         cluster.wait_settled()
         url = cluster.url_of("n1")

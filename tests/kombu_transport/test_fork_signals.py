@@ -70,19 +70,17 @@ print(json.dumps(statuses))
 
 RUNS = 100
 """The exit status of a child that continues, after all resets and with its parent's signal mask."""
-IS_LATE = sys.version_info < (3, 11)
-"""Whether Python handles a pending signal only after a function has entered its `try`."""
 
 CASES = {
     "no signal": ({}, RUNS),
     "failing reset": ({"point": "error"}, RUNS),
     "pool process, in a reset": ({"point": "reset"}, 15),
     "pool process, in an earlier handler": ({"point": "earlier handler"}, 15),
-    "pool process, between handlers": ({"point": "entry"}, 14 if IS_LATE else 15),
+    "pool process, between handlers": ({"point": "entry"}, 15),
     "pool process that was terminated before": ({"point": "parent"}, RUNS),
     "own handler, in a reset": ({"handler": "own", "point": "reset"}, 7),
     "own handler, in a finalizer": ({"handler": "own", "point": "finalizer"}, 7),
-    "own handler, between handlers": ({"handler": "own", "point": "entry"}, 7 if IS_LATE else RUNS),
+    "own handler, between handlers": ({"handler": "own", "point": "entry"}, RUNS),
     "handler that returns": ({"handler": "returning", "point": "reset"}, RUNS),
     "Ctrl-C": ({"signal": 2, "point": "reset"}, 1),
 }

@@ -8,7 +8,6 @@ import sys
 from importlib.util import find_spec
 
 import pytest
-from celery import VERSION
 
 from broker.health.missing_features import FEATURES_MAX
 from kombu_transport.beat import RaftMQScheduler
@@ -141,16 +140,15 @@ def test_missing_target_turns_off_only_its_features():
     command = [sys.executable, "-m", "tests.kombu_transport.without_target"]
     outcomes = json.loads(subprocess.check_output(command, env=python_environment(), cwd=ROOT))
     whole = outcomes.pop("")
-    needed = [each for each in FEATURES if each.since <= VERSION[:2] < each.before]
     assert whole["reported"] == {}
-    assert set(whole["patched"]) >= {target for each in needed for target in each.patches}
+    assert set(whole["patched"]) >= {target for each in FEATURES for target in each.patches}
     for target, outcome in outcomes.items():
         assert "error" not in outcome, (target, outcome)
         off = {patch for each in FEATURES if needs(each, target) for patch in each.patches}
         # Two targets can be one inherited method, and are then both reported.
         named = {feature: target in names for feature, names in outcome["reported"].items()}
         assert {**outcome, "reported": named} == {
-            "reported": {each.name: True for each in needed if needs(each, target)},
+            "reported": {each.name: True for each in FEATURES if needs(each, target)},
             "patched": [each for each in whole["patched"] if each not in off],
             "is_tracking": not needs(TRACKING, target),
         }, target

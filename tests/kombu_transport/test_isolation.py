@@ -136,7 +136,6 @@ def test_worker_does_not_start_if_it_would_not_await_a_task(single, monkeypatch)
     async def fetch():
         pass
 
-    monkeypatch.delitem(sys.modules, "celery_aio_pool", raising=False)
     with new_app(single.url, task_routes={"fetch": "async"}) as app:
         app.task(fetch, name="fetch", shared=False)
         with running_worker(app, queues=["celery"]):

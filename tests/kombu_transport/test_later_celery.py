@@ -111,9 +111,10 @@ def run_chord(app):
 
 @pytest.mark.slow
 def test_worker_without_minor_names_keeps_other_features(single, app, tmp_path):
-    minor = ("_task_stack", "as_task_v2", "_update_qos_eventually", "send_hello")
+    minor = ("_task_stack", "as_task_v2", "send_hello")
     edits = {name: f"{name}_2" for name in minor}
     edits |= {
+        "    _pool = None\n": "",
         "self.eventer": "self.events",
         " fun = task if": " f = task if",
         "retval = fun(": "retval = f(",
@@ -127,7 +128,7 @@ def test_worker_without_minor_names_keeps_other_features(single, app, tmp_path):
         wait_for_warning(single, "Other affected features: 3.")
         assert len(set(re.findall("which RaftMQ needs for.*", worker.log()))) == 6
         assert "Mingle.send_hello, which RaftMQ needs for startup during an outage" in worker.log()
-        assert "lacks consumer:_update_qos" in error_of(single, "worker resize w1@test 2")
+        assert "lacks celery.concurrency.base" in error_of(single, "worker resize w1@test 2")
 
 
 @pytest.mark.slow

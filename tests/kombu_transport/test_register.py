@@ -46,7 +46,6 @@ def test_celery_finds_transport_without_import() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs lazy imports")
 def test_registered_transport_works_if_all_imports_are_lazy(single, monkeypatch) -> None:
     monkeypatch.setenv("PYTHON_LAZY_IMPORTS", "all")
     program = (
@@ -113,7 +112,7 @@ def test_cli_extensions_work_without_entry_points(packed: Callable[..., str]) ->
 
 @pytest.mark.slow
 def test_atexit_handler_can_publish() -> None:
-    """The handler predates the session, and Python 3.12+ can't open a new session at exit."""
+    """The handler predates the session, and Python can't open a new session at exit."""
     with Loopback() as node:
         program = f"""
 import atexit, kombu_transport

@@ -13,7 +13,6 @@ from kombu.exceptions import OperationalError
 from broker.client import Client
 from broker.errors import AccessRefused, DeadlineExceeded
 from kombu_transport.errors import BrokerRefused
-from tests.kombu_transport.versions import needs_batches
 from tests.support.cluster import Cluster, eventually
 
 Connect = Callable[..., Connection]
@@ -345,7 +344,6 @@ def test_fencing_token_increases_with_each_delivery(single: Cluster, exclusive: 
 
 
 @pytest.mark.slow
-@needs_batches
 @pytest.mark.timing
 def test_eta_delays_message_in_exclusive_and_durable_queues(
     connect: Connect, exclusive: bool

@@ -1,7 +1,7 @@
 """Gives each worker a control queue of its own, so that its name need not be unique.
 
 Celery names the queue after the worker. Replicas would then share it, so that a command reaches
-only one of them, or with Celery 5.7 lock each other out, as would a killed predecessor.
+only one of them, or lock each other out, as would a killed predecessor.
 """
 
 import logging

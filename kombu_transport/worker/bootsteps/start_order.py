@@ -10,7 +10,7 @@ class PresentSteps:
     """A value for a bootstep's `requires`: the consumer's steps that are or extend `names`.
 
     It is evaluated when Celery builds the consumer. Importing the consumer any earlier would keep a
-    pool such as celery-aio-pool from replacing its tracer.
+    custom pool from replacing its tracer.
     """
 
     def __init__(self, worker: Any, names: Sequence[str]) -> None:

@@ -1,7 +1,7 @@
 """Decides when a resumable task continues in a new run, before the application's time limit.
 
 That limit is meant for tasks that hang. A limit on the task or the call is meant for this work, and
-a new run would restart it, so such a task never yields. Celery 5.7 copies the application's limits
+a new run would restart it, so such a task never yields. Celery copies the application's limits
 into every task and message, so explicit limits are recorded where they are given.
 """
 

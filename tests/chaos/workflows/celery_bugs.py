@@ -5,8 +5,6 @@ After a change to the generator, check this with `--broker redis --backend redis
 
 from typing import NamedTuple
 
-from celery import VERSION
-
 from tests.chaos.workflows.plan import Chain, Chord, Ending, Group, Node, Step
 
 
@@ -53,8 +51,6 @@ def _is_bad_replacement(node: Node, place: Place) -> bool:
     is_mixed = isinstance(node, Chord) and isinstance(node.body, Chain)
     if isinstance(node, Chain):
         is_mixed = not all(isinstance(part, Step) for part in node.parts)
-    if VERSION < (5, 6) and (is_mixed or isinstance(node, Chord)):
-        return True  # below a group, its header inherits one index, so the results lose their order
     return (is_mixed and (place.is_part or place.has_callbacks)) or is_mishandled(node, place)
 
 

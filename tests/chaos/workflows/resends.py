@@ -1,6 +1,6 @@
 """Sends a workflow, and sends it again in the ways that must each start a new call."""
 
-from celery import VERSION, uuid
+from celery import uuid
 from celery.result import GroupResult
 
 from broker.client.queues.selection import Selection, apply_action, redrive
@@ -26,8 +26,6 @@ class Sender:
 
     def can_resend(self, first: History) -> bool:
         resend = self.workflow.resend
-        if resend is Resend.SIGNATURE and VERSION < (5, 7):  # a chord then hangs on Redis too
-            return False
         if resend not in REPAIRS:
             return resend is not None
         if self._site.cluster is None or first.losses:  # its step may never have failed

@@ -100,7 +100,6 @@ def test_run_interrupted_resumes_after_error_from_cleanup_and_warns(define):
         assert run_interrupted(untidy.s()) == "finished"
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs asyncio.TaskGroup")
 @pytest.mark.filterwarnings("error::RuntimeWarning")
 def test_interruption_passes_through_task_group(define):
     @define

@@ -28,7 +28,7 @@ PARENTS = {
     "first-sent": ["first"],
     "left": ["first"],
     "right": ["first"],
-    "body": ["left", "right", "first"],  # the last one before Celery 5.7
+    "body": ["left", "right"],
 }
 """The steps of a workflow, and those that may have sent each."""
 

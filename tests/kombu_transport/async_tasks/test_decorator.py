@@ -28,8 +28,6 @@ from kombu_transport.runtime.async_runs import CURRENT_RUN
 from raftmq import async_task, resumable, singleton
 from raftmq.aio import resource, run_sync, send
 
-needs_groups = pytest.mark.skipif(sys.version_info < (3, 11), reason="needs TaskGroup")
-
 
 @pytest.fixture
 def app():
@@ -234,7 +232,6 @@ def test_unit_test_can_set_the_request_or_await_the_body(task):
     assert asyncio.run(inspect.unwrap(attempt.run)(attempt)) == 2
 
 
-@needs_groups
 def test_autoretry_matches_the_first_error_of_a_task_group(task, caplog):
     @task(bind=True, autoretry_for=(ConnectionError,))
     async def grouped(self):
@@ -250,7 +247,6 @@ def test_autoretry_matches_the_first_error_of_a_task_group(task, caplog):
     assert "KeyError: 'other'" in caplog.text
 
 
-@needs_groups
 def test_retry_in_a_task_group_is_a_retry(task):
     @task(bind=True)
     async def grouped(self):
@@ -418,7 +414,6 @@ def test_check_finds_the_tasks_that_nothing_awaits(app, monkeypatch):
     def found():
         return [each.subjects[0] for each in check_app(app) if each.rule is Rule.UNAWAITED]
 
-    monkeypatch.delitem(sys.modules, "celery_aio_pool", raising=False)
     monkeypatch.delenv("CELERY_CUSTOM_WORKER_POOL", raising=False)
     declare = functools.partial(app.task, shared=False)
     declare(coroutine, name="bare")
@@ -427,7 +422,7 @@ def test_check_finds_the_tasks_that_nothing_awaits(app, monkeypatch):
     declare(coroutine, name="awaited", base=Awaiting)
     declare(async_task(coroutine), name="decorated", pydantic=True, autoretry_for=(OSError,))
     assert found() == ["task 'bare'", f"task '{__name__}.coroutine'", "task 'wrapped'"]
-    app.conf.worker_pool = "celery_aio_pool.pool:AsyncIOPool"
+    app.conf.worker_pool = "shop.pools:AwaitingPool"
     assert found() == []
 
 

@@ -25,8 +25,6 @@ def shared(request, single, tmp_path_factory):
 
 @pytest.mark.parametrize("way", ["directly", "in_group", "to_thread", "run_sync"])
 def test_blocking_methods_work_in_a_coroutine(shared, way):
-    if way == "in_group":
-        pytest.importorskip("asyncio.taskgroups")
     methods = ("retry", "replace", "update_state", "update_state")
     results = [shared.app.send_task("calls", (way, method)) for method in methods]
     assert [each.get(WAIT_S) for each in results] == [42] * 4

@@ -3,7 +3,6 @@
 import subprocess
 import sys
 from datetime import UTC, datetime, timedelta
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -245,7 +244,6 @@ if sys.argv[2:]:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not find_spec("django_celery_beat"), reason="needs django-celery-beat")
 @pytest.mark.parametrize("apps", [[], ["django_celery_beat"]], ids=["without", "with"])
 def test_scheduler_requires_rows_of_django_celery_beat_to_be_imported(
     single: Cluster, tmp_path: Path, apps: list[str]

@@ -5,7 +5,6 @@ import subprocess
 import sys
 import threading
 from contextlib import ExitStack, closing
-from importlib.util import find_spec
 
 import pytest
 from celery import Celery
@@ -104,14 +103,7 @@ def check_absence(client, name, kind):
     ("app", "words", "kind"),
     [
         (APP, "beat", "PersistentScheduler"),
-        pytest.param(
-            DJANGO,
-            "beat -S django",
-            "DatabaseScheduler",
-            marks=pytest.mark.skipif(
-                not find_spec("django_celery_beat"), reason="needs django-celery-beat"
-            ),
-        ),
+        (DJANGO, "beat -S django", "DatabaseScheduler"),
         long_case(APP, "beat -S celery.beat:Scheduler", "Scheduler"),
         long_case(APP, f"{WORKER} -B", "PersistentScheduler"),
         long_case(APP, f"{WORKER} -B --pool prefork -c 1", "PersistentScheduler"),
@@ -176,7 +168,7 @@ def test_report_expires_by_the_clock_of_the_cluster(client, monkeypatch):
 def test_switch_between_kinds_of_scheduler_causes_no_warning(url, client):
     record_presence(client.results, "shop", OTHER)
     skip_five_minutes(client, "shop")
-    with closing(scheduler_of(url, "shop", a=ENTRY)):  # like one of 0.4.0, it does not report
+    with closing(scheduler_of(url, "shop", a=ENTRY)):  # it has yet to report
         assert warnings(client) == []
         record_presence(client.results, "shop", OTHER)
         make_late(client, "a", 600)

@@ -2,10 +2,7 @@
 
 from typing import Any
 
-try:
-    from django.tasks import task
-except ImportError:  # Django before version 6
-    from django_tasks import task
+from django.tasks import task
 
 ran: list[object] = []
 

@@ -6,7 +6,6 @@ import subprocess
 import sys
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
-from importlib.util import find_spec
 
 import pytest
 
@@ -17,7 +16,6 @@ from tests.support.cluster import python_environment
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(not find_spec("django_celery_beat"), reason="needs django-celery-beat"),
 ]
 
 PROJECT = "tests.kombu_transport.django_support.django_beat_project"

@@ -4,7 +4,7 @@ from collections import Counter
 from functools import partial
 
 import pytest
-from celery import VERSION, group
+from celery import group
 from celery.app.task import Context
 
 from broker.client.queues.selection import redrive
@@ -112,12 +112,7 @@ def test_chord_counts_part_that_is_killed_while_counting(site, part, expected):
         (("charge", "x", "return"), "after ChordCounter worker", True),
         long_case(("charge or drop", "x", "return"), "before ChordCounter process", True),
         (("charge or drop", "x", "return"), "before ChordCounter process", False),
-        pytest.param(
-            ("charge", "x", "return"),
-            "before ChordCounter process",
-            False,
-            marks=pytest.mark.skipif(VERSION < (5, 7), reason="Celery requeues the part"),
-        ),
+        (("charge", "x", "return"), "before ChordCounter process", False),
     ],
 )
 def test_chord_counts_part_that_crashes_while_counting(site, part, crash, has_errback):
@@ -294,7 +289,6 @@ def test_chord_waits_for_part_that_ends_in_group(site, ending, expected):
     assert site.runs() == Counter(["x", *("abc" if ending == "return" else ""), "last", expected])
 
 
-@pytest.mark.skipif(VERSION < (5, 7), reason="needs retry_on_worker_lost")
 @pytest.mark.parametrize("max_retries", [3, 0])
 def test_chord_part_that_has_succeeded_is_not_retried_after_crash(site, max_retries):
     app = site.start().producer()

@@ -5,7 +5,7 @@ from collections import Counter
 from itertools import product
 
 import pytest
-from celery import VERSION, chord
+from celery import chord
 
 from broker.actions.tasks.retry_many import ACTIONS
 from broker.client import TaskFilter
@@ -144,7 +144,6 @@ def test_progress_replaces_state_that_celery_cannot_decode(site):
     assert eventually(site.runs, WAIT_S, "the next task") == {"after-x-PROGRESS": 1}
 
 
-@pytest.mark.skipif(VERSION[:2] == (5, 6), reason="it clears its timers when it reconnects")
 def test_time_limit_of_cut_off_run_calls_no_errback_after_redelivery_succeeded(site):
     (result,) = start_twice(site, {"x": ("return", "return")}, "prefork", time_limit=15).values()
     site.release("redelivery")
@@ -211,7 +210,6 @@ def test_partly_sent_chord_is_completed(site, join):
     assert once <= site.runs() <= once + Counter("0" if join == "link" else "")
 
 
-@pytest.mark.skipif(VERSION < (5, 7), reason="chain steps wait for space only since Celery 5.7")
 def test_soft_time_limit_after_claim_calls_no_errback(site):
     app = site.start().producer()
     site.worker()
@@ -252,7 +250,6 @@ def test_chain_that_task_stopped_is_not_revived(site):
     assert site.runs() == Counter(["x", "linked"])
 
 
-@pytest.mark.skipif(VERSION < (5, 7), reason="needs retry_on_worker_lost")
 @pytest.mark.parametrize("results", ["raftmq", "redis"], indirect=True)
 @pytest.mark.parametrize("is_claimed", [True, False])
 def test_crashed_task_is_retried_unless_it_has_claimed_success(site, results, is_claimed):
@@ -268,7 +265,6 @@ def test_crashed_task_is_retried_unless_it_has_claimed_success(site, results, is
     assert site.runs() == {"x": 1 if is_claimed else 2, "after-x": 1}
 
 
-@pytest.mark.skipif(VERSION < (5, 7), reason="needs retry_on_worker_lost")
 def test_crashed_task_is_retried_if_its_claim_lacks_the_value(site):
     app = site.start(settings={"RAFTMQ_BODY_BYTES_MAX": str(LARGE_BYTES // 2)}).producer()
     retrying = {"retry_on_worker_lost": True, "default_retry_delay": 0}

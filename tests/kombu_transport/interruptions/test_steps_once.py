@@ -3,7 +3,7 @@
 from collections import Counter
 
 import pytest
-from celery import VERSION, chain, chord, group
+from celery import chain, chord, group
 
 from broker.client.queues.selection import redrive
 from tests.kombu_transport.interruptions.crashes import (
@@ -77,8 +77,7 @@ def test_chord_inside_a_group_is_completed_from_a_claim(site):
     indirect=["results"],
 )
 def test_body_runs_once_after_a_crash_around_its_publish(site, moment, victim, results):
-    if (is_redis := site.results.startswith("redis")) and VERSION < (5, 7):
-        pytest.skip("this version of Celery cannot count a part again")
+    is_redis = site.results.startswith("redis")
     app = site.start().producer()
     crash(site, moment, "size", victim)
     workflow = chord([charge(app, "return", "return")], app.signature("size"), app=app)
@@ -87,7 +86,6 @@ def test_body_runs_once_after_a_crash_around_its_publish(site, moment, victim, r
     assert site.runs() == Counter({"x": part_runs, "size-1": 1})
 
 
-@pytest.mark.skipif(VERSION < (5, 7), reason="this version of Celery cannot count a part again")
 @pytest.mark.parametrize("results", ["redis"], indirect=True)
 @pytest.mark.parametrize("cause", ["time limit", long_case("crash and retry")])
 def test_redis_chord_ends_although_its_last_part_is_interrupted(site, results, cause):
@@ -103,7 +101,6 @@ def test_redis_chord_ends_although_its_last_part_is_interrupted(site, results, c
     assert result.get(timeout=WAIT_S) == "size-1"
 
 
-@pytest.mark.skipif(VERSION < (5, 7), reason="this version of Celery cannot count a part again")
 @pytest.mark.parametrize("results", ["raftmq", long_case("redis")], indirect=True)
 def test_chord_fails_although_a_time_limit_interrupts_its_errback(site, results):
     app = site.start().producer()

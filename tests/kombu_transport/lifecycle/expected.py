@@ -69,6 +69,6 @@ WITH_LATE_ACK = {
 def expected_for(cell) -> Expected:
     outcome, ack = cell.outcome, cell.ack
     if outcome == "base_exception" and cell.pool in PROCESS_POOLS:
-        # Only Celery 5.7 can store it. Other pools replace it with WorkerLostError.
+        # Celery stores it. Other pools replace it with WorkerLostError.
         return failed("CancelledError")
     return (WITH_LATE_ACK.get(outcome) if ack == "late" else None) or EXPECTED[outcome]

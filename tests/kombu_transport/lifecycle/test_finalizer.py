@@ -4,7 +4,7 @@ import threading
 
 import pytest
 from billiard.exceptions import WorkerLostError
-from celery import Task, chord, current_task, signals
+from celery import chord, current_task, signals
 from celery.exceptions import TaskRevokedError
 from celery.worker.request import Request
 
@@ -97,7 +97,6 @@ def test_lost_worker_is_handled_like_lost_process(app, url, start_worker):
     ]
 
 
-@pytest.mark.skipif(not hasattr(Task, "retry_on_worker_lost"), reason="needs Celery 5.7")
 def test_retry_on_worker_lost_applies_to_lost_worker(app, url, client, start_worker):
     result = define(app, retry_on_worker_lost=True, default_retry_delay=0).delay("again")
     lose_next_task(url)
@@ -106,7 +105,6 @@ def test_retry_on_worker_lost_applies_to_lost_worker(app, url, client, start_wor
     assert history_of(client, result.id, 2) == ["crashed", "success"]
 
 
-@pytest.mark.skipif(not hasattr(Task, "retry_on_worker_lost"), reason="needs Celery 5.7")
 @pytest.mark.parametrize("backend", ["raftmq", "file"])
 def test_retry_of_lost_task_keeps_its_outcome_if_it_finishes_first(
     app, url, start_worker, backend, tmp_path

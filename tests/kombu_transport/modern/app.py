@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import os
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, TypeVar, get_type_hints
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from celery import Celery, Task
 from celery.worker.request import Request
@@ -151,11 +151,6 @@ DECORATORS = {
 
 def bound_order_total(self: Task, order: Order) -> int:
     return sum(order.amounts)
-
-
-# Celery 5.5 finds Pydantic's models only in annotations that are not strings.
-check_out.__annotations__ = get_type_hints(check_out)
-bound_order_total.__annotations__ = get_type_hints(bound_order_total)
 
 
 def create_app(url):

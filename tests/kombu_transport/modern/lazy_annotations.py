@@ -1,4 +1,4 @@
-"""Functions for Python 3.14, whose annotations are neither strings nor possible to evaluate."""
+"""Functions whose annotations are neither strings nor possible to evaluate."""
 
 from typing import TYPE_CHECKING
 

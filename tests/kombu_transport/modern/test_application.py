@@ -1,6 +1,5 @@
 """Tests that an application in today's style runs on RaftMQ as far as it does on Redis."""
 
-import sys
 from contextlib import contextmanager
 
 import celery
@@ -116,7 +115,6 @@ def test_task_without_tracking_is_still_finalized(site):
         app.AsyncResult(last.id).get(TIMEOUT_S)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are lazy since Python 3.14")
 def test_reading_a_signature_evaluates_no_annotation():
     assert str(read_signature(modern.lazy.observed)) == "(user, password='', *, retries=3)"
     assert modern.lazy.evaluated == []

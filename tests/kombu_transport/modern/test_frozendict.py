@@ -1,6 +1,5 @@
-"""Tests that Python 3.15's `frozendict` works like a `dict` in arguments and headers."""
+"""Tests that `frozendict` works like a `dict` in arguments and headers."""
 
-import builtins
 import uuid
 
 import pytest
@@ -9,10 +8,6 @@ from kombu import Connection
 from broker.client import Client
 from broker.wire.nesting import LEVELS_MAX, check_nesting
 from broker.wire.plain_values import map_strings
-
-frozendict = getattr(builtins, "frozendict", None)
-
-pytestmark = pytest.mark.skipif(not frozendict, reason="needs Python 3.15")
 
 
 class Price:

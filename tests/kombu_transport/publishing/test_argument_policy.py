@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote_plus
 
-import celery
 import pytest
 from celery import Celery
 from celery.utils.saferepr import saferepr
@@ -87,7 +86,6 @@ def test_undisplayed_items_do_not_exhaust_search() -> None:
     assert SECRET not in displayed(SECRET, rows=rows, token=SECRET)
 
 
-@pytest.mark.skipif(celery.VERSION < (5, 5), reason="Pydantic tasks are new in Celery 5.5")
 @pytest.mark.parametrize("options", [{}, {"autoretry_for": (OSError,)}])
 def test_policy_follows_signature_of_bound_pydantic_task(options: dict[str, Any]) -> None:
     pytest.importorskip("pydantic")

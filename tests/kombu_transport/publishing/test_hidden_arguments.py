@@ -6,7 +6,6 @@ import uuid
 from collections.abc import Iterator
 from typing import Any
 
-import celery
 import msgspec
 import pytest
 from celery import Celery
@@ -83,7 +82,6 @@ def test_retry_keeps_arguments_hidden(
         assert runs[1].message == f"Can't retry pay[{id}]"
 
 
-@pytest.mark.skipif(celery.VERSION < (5, 7), reason="retry_on_worker_lost is new in Celery 5.7")
 def test_retry_after_worker_loss_keeps_arguments_hidden(app: Celery, client: Client) -> None:
     id = app.send_task("crash", (SECRET,), **HIDDEN).id
     assert [run.arguments for run in runs_of(client, id, 2)] == [SHOWN, SHOWN]

@@ -6,7 +6,7 @@ from itertools import groupby
 from types import SimpleNamespace
 
 import pytest
-from celery import VERSION, Celery, states
+from celery import Celery, states
 from celery.result import AsyncResult, EagerResult, GroupResult, ResultSet
 from celery.worker import control
 
@@ -202,7 +202,6 @@ def test_wait_for_revoked_group_stores_states_in_one_batch(app, monkeypatch):
     assert stored(app, group) == group.results
 
 
-@pytest.mark.skipif(VERSION < (5, 7), reason="earlier versions do not read the states")
 @pytest.mark.parametrize("invalid", [[], ["x" * 1000]])
 def test_worker_revokes_list_in_batches_and_keeps_other_states(app, invalid):
     ids = [uuid.uuid4().hex for _ in range(4 * TASKS_PER_BATCH)]

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from celery import VERSION, Celery, states
+from celery import Celery, states
 from celery.result import GroupResult, denied_join_result
 
 from broker.client import Client
@@ -142,7 +142,6 @@ def test_stored_results_of_nested_header_are_read_before_the_join(app, reads, mo
     assert reads["requests"] == 2  # the header and its results
 
 
-@pytest.mark.skipif(VERSION < (5, 7), reason="Celery ignores the option for a nested group")
 def test_nested_header_is_joined_although_another_thread_forbids_it(app, monkeypatch):
     inner, outer = (new_group(app, finished=slice(SIZE)) for _ in range(2))
     app.backend.apply_chord((outer.id, [inner]), {})

@@ -218,7 +218,7 @@ def test_tenant_aware_scheduler_sends_one_task_per_tenant_even_if_it_repeats_a_r
 
 
 def test_import_lists_the_periodic_tasks_of_tenants():
-    models = pytest.importorskip("django_celery_beat.models")
+    from django_celery_beat import models
 
     def create():
         hourly = models.IntervalSchedule.objects.create(every=1, period="hours")

@@ -2,22 +2,19 @@
 
 import json
 import os
-from importlib.util import find_spec
 
 URL = os.environ["RAFTMQ_TEST_URL"]
 
 SHARED_APPS = [
     "django_tenants",
     "django.contrib.contenttypes",
+    "django_celery_beat",
     "raftmq.outbox",
     f"{__package__}.customers",
 ]
 # The outbox is listed here too, so that each tenant has a table that no worker sweeps.
-TENANT_APPS = ["raftmq.outbox", f"{__package__}.billing"]
-if find_spec("django_celery_beat"):
-    SHARED_APPS.append("django_celery_beat")
-    TENANT_APPS.append("django_celery_beat")
-    MIGRATION_MODULES = {"django_celery_beat": None}  # creating its tables directly is faster
+TENANT_APPS = ["django_celery_beat", "raftmq.outbox", f"{__package__}.billing"]
+MIGRATION_MODULES = {"django_celery_beat": None}  # creating its tables directly is faster
 INSTALLED_APPS = list(dict.fromkeys(SHARED_APPS + TENANT_APPS))
 TENANT_MODEL, TENANT_DOMAIN_MODEL = "customers.Customer", "customers.Domain"
 DATABASES = {

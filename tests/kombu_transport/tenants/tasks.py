@@ -8,16 +8,12 @@ import time
 import django
 from django.apps import apps
 from django.db import connection
+from django.tasks import task as django_task
 from django_tenants.utils import schema_context
 from tenant_schemas_celery.app import CeleryApp
 
 from kombu_transport import Hold, app_cache, async_task, singleton, unique
 from kombu_transport.aio import send
-
-try:
-    from django.tasks import task as django_task
-except ImportError:  # before Django 6
-    from django_tasks import task as django_task
 
 app = CeleryApp("tenants")
 app.config_from_object("django.conf:settings", namespace="CELERY")

@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from celery import VERSION, Celery
+from celery import Celery
 
 from kombu_transport import safe_defaults
 from tests.support.celery_app import URL, append
@@ -45,10 +45,7 @@ def take_too_long() -> None:
     time.sleep(60)
 
 
-_ACKS_ON_TIMEOUT = "acks_on_timeout" if VERSION >= (5, 7) else "acks_on_failure_or_timeout"
-
-
-@app.task(time_limit=1, **{_ACKS_ON_TIMEOUT: False})
+@app.task(time_limit=1, acks_on_timeout=False)
 def time_out_once(path: str) -> None:
     if not Path(path).exists():
         Path(path).touch()

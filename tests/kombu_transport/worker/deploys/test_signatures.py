@@ -3,7 +3,6 @@
 import functools
 from datetime import timedelta
 
-import celery
 import pytest
 from celery import Celery, Task
 
@@ -39,8 +38,6 @@ def as_class(run, base=Task, **attributes):
 
 def with_pydantic(run, decorator=lambda task, **options: task(**options), **options):
     pytest.importorskip("pydantic")
-    if celery.VERSION < (5, 5):
-        pytest.skip("Celery supports Pydantic from version 5.5")
     app = Celery(set_as_current=False)
     decorator(app.task, name="pay", pydantic=True, shared=False, **{"bind": True, **options})(run)
     return app.tasks["pay"]

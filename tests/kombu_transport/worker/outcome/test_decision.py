@@ -22,7 +22,7 @@ from tests.kombu_transport.worker.outcome.model import Scenario, final_clusters
 
 BACKENDS = {
     "RaftMQ": Abilities(can_recount=True, names_runs=True),
-    "Django, or Redis since Celery 5.7": Abilities(can_recount=True),
+    "Django or Redis": Abilities(can_recount=True),
     "another database": Abilities(),
     "rpc": Abilities(is_readable=False),
 }
