@@ -262,10 +262,9 @@ make_offline_base_image() {
   for tag in manylinux2014 manylinux_2_17 manylinux_2_24 manylinux_2_26 manylinux_2_28 manylinux_2_34; do
     platform+=(--platform "${tag}_$machine")
   done
-  # pip evaluates markers for the Python that runs it, so a newer one would omit typing-extensions.
   "$python" -m pip download --quiet --disable-pip-version-check --only-binary=:all: \
     --python-version "$version" "${platform[@]}" --dest "$folder/wheels" \
-    "${ROOT}[server]" setuptools typing-extensions \
+    "${ROOT}[server]" setuptools \
     >"$WORK/pip.log" 2>&1 || { tail -n 5 "$WORK/pip.log"; fail "could not download the dependencies"; }
   cat >"$folder/Dockerfile" <<DOCKERFILE
 FROM $BASE_IMAGE

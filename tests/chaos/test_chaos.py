@@ -1,4 +1,4 @@
-"""Short chaos runs. `make chaos-locks` and `make chaos-tasks` run longer, larger ones."""
+"""Short chaos runs. `make chaos` runs longer, larger ones."""
 
 from itertools import count
 from pathlib import Path

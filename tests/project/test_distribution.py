@@ -241,8 +241,6 @@ def test_installed_package_imports_and_type_checks(
     home = checkout if source == "editable" else site
     assert run("python", "-c", program) == f"{home}/raftmq/__init__.py\n"
     assert "0.2.0.dev" in run("raftmq", "--version")
-    if source != "editable":
-        run("python", "-c", "import _raftmq.cli, _raftmq.pytest_plugin")  # as named in 0.2.0
 
     names = [f"{module}.{name}" for module in FACADES for name in import_module(module).__all__]
     (project / "shop.py").write_text(

@@ -67,7 +67,6 @@ def test_files_mentioned_in_source_exist() -> None:
     sources = [path for path in paths if not path.startswith(("/tests/", "/examples/"))]
     named = {name for path in sources for name in _FILE.findall((ROOT / path[1:]).read_text())}
     assert "routes.py" in named
-    named.remove("_raftmq.py")  # created by the build
     assert [name for name in sorted(named) if not any(p.endswith(f"/{name}") for p in paths)] == []
 
 

@@ -15,7 +15,7 @@ HARMLESS = [
 FOR_DOCUMENTS = IPv6Network("2001:db8::/32")  # RFC 3849
 FOLDERS = ("docs", "deploy", "examples", "broker", "kombu_transport", "raftlog", "raftmq")
 KINDS = (".md", ".py", ".yaml", ".yml", ".sh", ".html", ".service", ".example", "Dockerfile")
-PAGES = [*ROOT.glob("*.md"), ROOT / "Makefile", ROOT / "setup.cfg"] + [
+PAGES = [*ROOT.glob("*.md"), ROOT / "Makefile", ROOT / "pyproject.toml"] + [
     path
     for folder in FOLDERS
     for path in sorted((ROOT / folder).rglob("*"))

@@ -3,9 +3,9 @@
 The test environment may have an older version installed, or none.
 """
 
-import configparser
 import importlib
 import sys
+import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,15 +15,14 @@ from tests.support.cluster import ROOT
 
 def installed_in(directory: Path) -> Path:
     """Write the package metadata to `directory`, which must come first on the path."""
-    setup = configparser.ConfigParser()
-    setup.read(ROOT / "setup.cfg")
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     info = directory / "raftmq-0.dist-info"
     info.mkdir(parents=True, exist_ok=True)
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: raftmq\nVersion: 0\n")
-    groups = setup["options.entry_points"].items()
-    (info / "entry_points.txt").write_text(
-        "\n".join(f"[{name}]\n{lines.strip()}\n" for name, lines in groups)
-    )
+    groups = project["entry-points"] | {"console_scripts": project["scripts"]}
+    with (info / "entry_points.txt").open("w") as file:
+        for group, entries in groups.items():
+            print(f"[{group}]", *map(" = ".join, entries.items()), sep="\n", file=file)
     return directory
 
 
@@ -40,7 +39,7 @@ def entry_points_installed(directory: Path) -> Iterator[None]:
     path = str(installed_in(directory))
     sys.path.insert(0, path)
     importlib.invalidate_caches()
-    forget = getattr(load_extension_class_names, "cache_clear", lambda: None)
+    forget = load_extension_class_names.cache_clear
     forget()
     try:
         yield

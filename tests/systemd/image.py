@@ -1,6 +1,5 @@
 """Builds the machines' root file system: the host's distribution, and a wheel in /opt/raftmq."""
 
-import configparser
 import fcntl
 import hashlib
 import os
@@ -9,6 +8,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import tomllib
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -101,9 +101,8 @@ def _bootstrap(release, root):
 
 
 def _requirements(checkout):
-    setup = configparser.ConfigParser()
-    setup.read(checkout / "setup.cfg")
-    return setup["options"]["install_requires"] + setup["options.extras_require"]["server"]
+    project = tomllib.loads((checkout / "pyproject.toml").read_text())["project"]
+    return " ".join(project["dependencies"] + project["optional-dependencies"]["server"])
 
 
 def build_wheel(checkout, directory):

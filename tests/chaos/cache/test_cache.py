@@ -1,4 +1,4 @@
-"""A 20-second cache chaos run. `make chaos-cache` runs ten minutes with more processes."""
+"""A 20-second cache chaos run. `make chaos NAME=cache` runs ten minutes with more processes."""
 
 from itertools import count
 from pathlib import Path
