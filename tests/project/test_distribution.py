@@ -14,10 +14,10 @@ from zipfile import ZipFile
 
 import pytest
 
+from docgen.names.python_names import MODULES
 from tests.support.certificates import require_openssl
 from tests.support.cluster import ROOT
 from tests.support.long_variants import long_case
-from tests.upgrade.surface.python_names import FACADES
 
 PACKAGES = ("broker", "raftlog", "kombu_transport", "raftmq")
 SOURCES = (*PACKAGES, "docs", "deploy", "tests/project/test_distribution.py")
@@ -236,13 +236,13 @@ def test_installed_package_imports_and_type_checks(
     offline = ("--no-index", "--no-deps", "--no-build-isolation", "--no-cache-dir")
     run("python", "-m", "pip", "install", "--ignore-installed", "--no-compile", *offline, target)
 
-    imports = "".join(f"import {module}\n" for module in FACADES)
+    imports = "".join(f"import {module}\n" for module in MODULES)
     program = f"{imports}from raftmq import *; print(raftmq.__file__)"
     home = checkout if source == "editable" else site
     assert run("python", "-c", program) == f"{home}/raftmq/__init__.py\n"
     assert "0.2.0.dev" in run("raftmq", "--version")
 
-    names = [f"{module}.{name}" for module in FACADES for name in import_module(module).__all__]
+    names = [f"{module}.{name}" for module in MODULES for name in import_module(module).__all__]
     (project / "shop.py").write_text(
         f"{imports}from raftmq import Client\n"
         "from raftmq import Cleint  # type: ignore[attr-defined]\n"

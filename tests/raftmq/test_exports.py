@@ -40,7 +40,7 @@ def test_error_modules_export_every_error_of_applications() -> None:
 
 def test_only_listed_names_resolve() -> None:
     assert [name for name in raftmq.__all__ if not hasattr(raftmq, name)] == []
-    assert not hasattr(raftmq, "install_old_paths")  # a helper in `broker.client`
+    assert not hasattr(raftmq, "register_schemes")  # a helper in `kombu_transport`
 
 
 @pytest.mark.parametrize(
@@ -58,12 +58,3 @@ def test_import_loads_only_what_it_needs(program: str, unwanted: set[str]) -> No
 def test_register_adds_transport_to_kombu() -> None:
     program = "import kombu, raftmq; raftmq.register(); url = 'raftmq://127.0.0.1:1'"
     assert run(f"{program}; print(kombu.Connection(url).transport.driver_name)") == "raftmq"
-
-
-@pytest.mark.parametrize(
-    "path", ["lock_view.LockView", "machines.commands.Outcome", "message_view.MessageView"]
-)
-def test_former_module_works_as_first_import(path: str) -> None:
-    module, _, name = path.rpartition(".")
-    program = f"from broker.{module} import {name} as old; import raftmq"
-    assert run(f"{program}; print(old is raftmq.{name})") == "True"

@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
+import raftmq
 from broker.system.python_command import python_command
+from docgen.names.python_names import MODULES
 from kombu_transport import name_collision
 from tests.support.cluster import ROOT, python_environment
 from tests.support.entry_points import installed_in
-from tests.upgrade.surface.python_names import FACADES, MODULES
 
 SHOP = """
 import os
@@ -37,12 +38,8 @@ def stop_after_the_revocation(logger, **_):
 """
 CELERY = "import sys; sys.path.remove(''); from celery.__main__ import main; main()"
 """Mimics the `celery` script, which loads plugins before the working directory is importable."""
-WITHOUT_BROKER = {
-    "kombu_transport",
-    "kombu_transport.plugin",
-    "kombu_transport.register",
-    "kombu_transport.results",
-}
+NAMED_IN_SETTINGS = "beat django_cache django_tasks dogpile_cache outbox together transport"
+FOR_ANY_BROKER = {"is_cancelled", "register", "report_worker"}
 
 
 class Project:
@@ -138,12 +135,10 @@ def test_pytest_fails_only_tests_that_use_raftmq(project: Project) -> None:
 
 @pytest.mark.parametrize("project", ["broker.py", "broker/__init__.py"], indirect=True)
 def test_every_use_of_raftmq_reports_collision(project: Project) -> None:
-    modules = {name for name in MODULES if name.startswith("kombu_transport")} - WITHOUT_BROKER
     uses = [
-        *(f"import {module}" for module in sorted(modules)),
-        *(f"from {module} import *" for module in FACADES),
-        "from raftmq import Client",
-        "from raftmq import safe_defaults",
+        *(f"import kombu_transport.{module}" for module in NAMED_IN_SETTINGS.split()),
+        *(f"from {module} import *" for module in MODULES),
+        *(f"from raftmq import {name}" for name in sorted({*raftmq.__all__} - FOR_ANY_BROKER)),
         "from kombu_transport import safe_defaults",
         "Celery(broker='raftmq://127.0.0.1:1//').send_task('x')",
         "Celery(backend='raftmq://127.0.0.1:1//').backend",

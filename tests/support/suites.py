@@ -16,12 +16,9 @@ from pathlib import Path
 import pytest
 
 TESTS = Path(__file__).resolve().parents[1]
-STALE = ("mutants", "project", "raftmq/test_exports.py", "upgrade/test_surface.py")
+STALE = ("mutants", "project", "raftmq/test_exports.py")
 """The fast tests in these paths fail when the code has changed and its description has not."""
-STALE_WITH_SLOW = (
-    "project/test_links.py",
-    "upgrade/test_surface.py",
-)
+STALE_WITH_SLOW = ("project/test_links.py",)
 
 assert all((TESTS / path).exists() for path in (*STALE, *STALE_WITH_SLOW))
 

@@ -1,4 +1,4 @@
-"""Lists HTTP routes, metrics, alerts and settings, finding their definitions by name.
+"""Lists HTTP routes, metrics, alerts and settings.
 
 Example:
     route GET /queues/{vhost}/{name}
@@ -7,7 +7,7 @@ Example:
     queue argument x-max-length
     policy setting max-length
     limit queues_max
-    alarm RaftMQDiskFills raftmq_disk_free_ratio < 0.2
+    alert RaftMQDiskFills
     transport option request_timeout float
     result option session_grace float
     url raftmq://h/shop = h:7650 vhost shop user guest
@@ -16,22 +16,28 @@ Example:
 
 import asyncio
 import dataclasses
-import importlib
 import re
 from collections.abc import Iterator
-from functools import cache
 from importlib.metadata import distribution
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, get_args, get_origin
 
 import msgspec
 
-import broker
 from broker.client import parse_url
-from kombu_transport.options import Options
+from broker.config import Config
+from broker.core.cluster.counters import Counters
+from broker.core.metadata.policies import ALTERNATE
+from broker.core.shard.limits import limits_as_dict
+from broker.core.shard.opening import initial_limits
+from broker.http.app import start_web
+from broker.http.metrics import NodeCollector
+from broker.wire.settings import RULES
+from broker.wire.status import NodeStatus
+from docgen.reference.alerts import ROOT
+from kombu_transport.config.options import Options
 from kombu_transport.results import RaftMQBackend
-from kombu_transport.results.backend import LinkOptions  # importable from here in 0.2.0 too
+from kombu_transport.runtime.link import LinkOptions
 
 URLS = (
     "raftmq://h",
@@ -53,13 +59,13 @@ def lines() -> Iterator[str]:
     """Yield every line for routes, metrics, settings, alerts, URLs and entry points."""
     yield from asyncio.run(_routes())
     yield from _metrics()
-    rules = defined("RULES")
-    yield from (f"queue argument x-{name}" for name in rules)
-    yield from (f"policy setting {name}" for name, rule in rules.items() if rule.in_policies)
-    yield f"policy setting {defined('ALTERNATE')}"
-    limits = defined("initial_limits")(defined("Config")())
-    yield from (f"limit {name}" for name in defined("limits_as_dict")(limits))
-    yield from _alarms()
+    yield from (f"queue argument x-{name}" for name in RULES)
+    yield from (f"policy setting {name}" for name, rule in RULES.items() if rule.in_policies)
+    yield f"policy setting {ALTERNATE}"
+    limits = initial_limits(Config())
+    yield from (f"limit {name}" for name in limits_as_dict(limits))
+    alerts = re.findall(r"- alert: (\w+)", (ROOT / "deploy" / "alerts.yml").read_text())
+    yield from (f"alert {name}" for name in alerts)
     for word, kind in (("transport", Options), ("result", LinkOptions)):
         for field in msgspec.structs.fields(kind):
             # Every option accepts None, which means that it is unset.
@@ -74,39 +80,13 @@ def lines() -> Iterator[str]:
         yield f"entry point {entry.group} {entry.name}"
 
 
-def _alarms() -> Iterator[str]:
-    """Yield alert names and expressions, which users copy into their rules and silences."""
-    rules = Path(broker.__file__).parents[1] / "deploy" / "alerts.yml"
-    text = rules.read_text() if rules.exists() else ""
-    for name, expression in re.findall(r"- alert: (\w+)\n +expr: (.+)", text):
-        yield f"alarm {name} {expression}"
-
-
-@cache
-def _sources() -> dict[str, str]:
-    """Return the source of each broker module, keyed by module name."""
-    home = Path(broker.__file__).parent
-    return {
-        ".".join(path.relative_to(home.parent).with_suffix("").parts): path.read_text()
-        for path in home.rglob("*.py")
-    }
-
-
-def defined(name: str) -> Any:
-    """Return the object called `name` from the only broker module that defines it."""
-    definition = re.compile(rf"^(?:class |def |async def )?{name}\b[^.,\n]*[:=(]", re.MULTILINE)
-    found = [module for module, text in _sources().items() if definition.search(text)]
-    assert len(found) == 1, f"{name} is defined in {found}: update this script with its new name"
-    return getattr(importlib.import_module(found[0]), name)
-
-
 # --- HTTP -----------------------------------------------------------------------------------
 
 
 async def _routes() -> list[str]:
     """Return the registered routes; a stub engine is enough because no request is made."""
     view = SimpleNamespace(capture_status=None, counters=None, status=None)
-    runner = await defined("start_web")(view, "127.0.0.1", 0, "127.0.0.1:1")
+    runner = await start_web(view, "127.0.0.1", 0, "127.0.0.1:1")
     try:
         return [
             f"route {route.method} {route.resource.canonical}"
@@ -121,23 +101,23 @@ async def _routes() -> list[str]:
 
 
 def _metrics() -> Iterator[str]:
-    status = _example(defined("NodeStatus"))
+    status = _example(NodeStatus)
     for queue in status.queues:
-        getattr(queue, "settings", {})["paused"] = True  # only paused queues export this series
+        queue.settings["paused"] = True  # only paused queues export this series
     for queue in status.queues[:1]:  # temporary queues have no series
         status.queues[0] = msgspec.structs.replace(queue, exclusive=False, auto_delete=False)
-    for shard in getattr(status, "tasks", {}).values():
+    for shard in status.tasks.values():
         for worker in shard.workers:
             worker.goodbye = False  # only lost workers export a series
     for session in status.sessions:  # only hung runs and missing features export a series
         session.info["hung"] = [{"task_id": "1", "task": "t", "ran_s": 60}]
         session.info["missing"] = {"feature": ["name"]}
-    counters = defined("Counters")()
+    counters = Counters()
     for field in dataclasses.fields(counters):
         if field.default is None:  # only some nodes report this value
             setattr(counters, field.name, 1.0)
     measured = SimpleNamespace(counters=counters, status=lambda: status)
-    for family in defined("NodeCollector")(measured).collect():
+    for family in NodeCollector(measured).collect():
         name = f"{family.name}_total" if family.type == "counter" else family.name
         yield f"metric {name} {family.type}"
         assert family.samples, f"the example of a status shows nothing of {name}"

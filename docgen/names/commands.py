@@ -13,6 +13,9 @@ from collections.abc import Iterator
 import click
 from celery.bin.worker import worker
 
+from broker.cli import cli
+from kombu_transport.plugin import raftmq
+
 _KINDS = {
     "integer range": "integer",
     "float range": "float",
@@ -24,19 +27,13 @@ _KINDS = {
 }
 
 
-_WORKERS_OWN = frozenset(worker.params)
-"""Celery's own worker options, recorded before importing the plugin adds RaftMQ's."""
-
-
 def lines() -> Iterator[str]:
     """Yield the lines for `raftmq`, `celery raftmq` and RaftMQ's `celery worker` options."""
-    from broker.cli import cli
-    from kombu_transport.plugin import raftmq
-
     yield from _command_lines("raftmq", cli)
-    yield from _command_lines("celery raftmq", raftmq)
+    for name, command in raftmq.commands.items():
+        yield from _command_lines(f"celery raftmq {name}", command)
     for option in worker.params:
-        if option not in _WORKERS_OWN:
+        if option.opts[0].startswith("--raftmq-"):
             yield from _option_lines("celery worker", option)
 
 

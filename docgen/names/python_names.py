@@ -1,71 +1,32 @@
 """Lists the Python API: one line for each function, class, method, attribute and value.
 
-    function kombu_transport.app_cache(app, name, *, url=, **options)
-    class broker.client.Client(url=, *, timeout=, ...)
-    kind broker.errors.NoRoute is broker.errors.Refused
-    method broker.client.Client.locks.break_(name, ...)     reached without an import
-    attribute broker.client.Client.timeout
-    value broker.errors.Code.NO_ROUTE = 312
-    import broker.client.session.url.parse_url is broker.client.parse_url
-    importable kombu_transport.plugin.table                 undocumented, in a public module
+    function raftmq.app_cache(app, name, *, url=, **options)
+    class raftmq.Client(url=, *, timeout=, ...)
+    kind raftmq.errors.NoRoute is raftmq.errors.Refused
+    method raftmq.Client.locks.break_(name, ...)     reached without an import
+    attribute raftmq.Client.timeout
+    value raftmq.errors.Code.NO_ROUTE = 312
 
 An argument with a default is followed by `=`. The members of a returned object are listed under the
-path by which an application reaches it, unless its class has a public name. An `import` line
-records the module that defines a public name, because editors import it from there and pickles
-refer to it.
+path by which an application reaches it, unless its class has a public name.
 """
 
 import ast
 import enum
 import importlib
-import importlib.util
 import inspect
 import re
 import sys
 import types
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from functools import cache, cached_property
-from types import GenericAlias
 from typing import Any
 
 import msgspec
 
 PACKAGES = ("broker", "kombu_transport")
-MODULES: dict[str, tuple[str, ...]] = {
-    "broker.errors": (),
-    "broker.protocol": (),
-    "broker.client": (),
-    "broker.client.aio": (),
-    "broker.client.aio_cache": (),
-    "broker.cli": ("ENV_FILE", "ENV_PREFIX", "cli", "load_env_file", "main"),
-    "broker.testing.pytest_plugin": ("raftmq_url", "raftmq_worker"),
-    "broker.version": ("__version__",),
-    "kombu_transport": (),
-    "kombu_transport.aio": (),
-    "kombu_transport.outbox": (),
-    "kombu_transport.beat": ("RaftMQScheduler",),
-    "kombu_transport.declaring": ("declare_queues",),
-    "kombu_transport.django_cache": ("RaftMQCache",),
-    "kombu_transport.django_tasks": ("RaftMQBackend",),
-    "kombu_transport.dogpile_cache": ("RaftMQBackend", "SharedInvalidation"),
-    "kombu_transport.errors": ("ResultsUnavailable", "StorageFull"),
-    "kombu_transport.options": ("SECRET_NAMES",),
-    "kombu_transport.plugin": ("raftmq",),
-    "kombu_transport.register": ("register", "serializer"),
-    "kombu_transport.results": ("RaftMQBackend",),
-    "kombu_transport.together": (
-        "TogetherMiddleware",
-        "django_middleware",
-        "publish_together",
-        "together_in_flask",
-    ),
-    "kombu_transport.transport": ("Transport",),
-}
-"""Public modules and the names that docs, examples, entry points or settings refer to.
-
-An empty tuple stands for all public names of the module.
-"""
-FACADES = (
+MODULES = (
     "raftmq",
     "raftmq.aio",
     "raftmq.celery_errors",
@@ -75,7 +36,7 @@ FACADES = (
     "raftmq.errors",
     "raftmq.outbox",
 )
-"""Public modules that only re-export names of `MODULES`."""
+"""The public modules. Their API is their `__all__`."""
 SPECIAL = (
     "__enter__ __exit__ __aenter__ __aexit__ __iter__ __next__ __aiter__ __anext__ __await__ "
     "__call__ __contains__ __len__ __bool__ __getitem__ __setitem__ __delitem__"
@@ -99,67 +60,16 @@ _DATA = (msgspec.Struct, tuple, BaseException)
 
 def lines() -> Iterator[str]:
     """Yield every line of the Python API, possibly with duplicates."""
-    public = {
-        f"{module}.{name}": thing
-        for module, names in MODULES.items()
-        if _exists(module)
-        for name, thing in _names_of(importlib.import_module(module), names)
-    }
+    modules = map(importlib.import_module, MODULES)
+    public = {f"{m.__name__}.{name}": getattr(m, name) for m in modules for name in m.__all__}
     known = {thing: name for name, thing in public.items() if isinstance(thing, type)}
     for name, thing in public.items():
-        yield from _import_lines(name, thing)
-        if name.startswith("broker.testing."):  # the type of a fixture depends on pytest's version
-            yield f"fixture {name}"
-        elif isinstance(thing, type) and not isinstance(thing, GenericAlias):  # for Python 3.10
+        if isinstance(thing, type):
             yield from _class_lines(name, thing, known)
         elif inspect.isroutine(thing):
             yield f"function {name}{arguments_of(thing)}"
-        elif isinstance(thing, int | str) and not name.endswith("__version__"):
-            yield f"value {name} = {thing!r}"
         else:
             yield f"name {name}"
-    for module in filter(_exists, MODULES):
-        yield from _undocumented_lines(module, public)
-    for module in filter(_exists, FACADES):
-        yield from (f"name {module}.{name}" for name in importlib.import_module(module).__all__)
-
-
-def _exists(module: str) -> bool:
-    """Return whether this version has the module. Earlier releases lack some."""
-    try:
-        return importlib.util.find_spec(module) is not None
-    except ModuleNotFoundError:  # its package is missing too
-        return False
-
-
-def _undocumented_lines(module: str, public: dict[str, Any]) -> Iterator[str]:
-    for name, thing in vars(importlib.import_module(module)).items():
-        is_own = callable(thing) and getattr(thing, "__module__", None) == module
-        if is_own and name[0] != "_" and f"{module}.{name}" not in public:
-            yield f"importable {module}.{name}"
-
-
-def _import_lines(name: str, thing: Any) -> Iterator[str]:
-    if (isinstance(thing, type) or inspect.isfunction(thing)) and _is_ours(thing):
-        definition = f"{thing.__module__}.{thing.__name__}"
-        if definition != name:
-            yield f"import {definition} is {name}"
-
-
-def _names_of(module: types.ModuleType, names: tuple[str, ...]) -> Iterator[tuple[str, Any]]:
-    exported = getattr(module, "__all__", None)
-    for name in names or exported or vars(module):
-        thing = getattr(module, name)
-        if names or exported or (name[0] != "_" and _is_ours(thing)):
-            yield name, thing
-
-
-def _is_ours(thing: Any) -> bool:
-    """Return whether an object is defined by RaftMQ and is not a module."""
-    if isinstance(thing, types.ModuleType) or type(thing).__module__ == "__future__":
-        return False
-    home = getattr(thing, "__module__", None)
-    return not isinstance(home, str) or home.split(".")[0] in PACKAGES
 
 
 # --- classes --------------------------------------------------------------------------------
@@ -168,7 +78,7 @@ def _is_ours(thing: Any) -> bool:
 def _class_lines(name: str, kind: type, known: dict[type, str]) -> Iterator[str]:
     if not issubclass(kind, enum.Enum):
         made = name.split(".")[-1] in MADE_BY_PROGRAMS or issubclass(kind, _DATA)
-        made = made or name.startswith("kombu_transport.")
+        made = made or _is_for_celery(kind)
         yield f"class {name}{arguments_of(kind) if made else ''}"
     for ancestor in kind.__mro__[1:]:
         if ancestor in known:
@@ -194,7 +104,7 @@ def _member_lines(
             yield f"{word} {name}.{member}{text}"
         else:
             yield f"attribute {name}.{member}"
-        if name.startswith("kombu_transport."):
+        if _is_for_celery(kind):
             continue  # only Kombu and Celery use the returned objects
         for given in _given(thing, module):
             if given not in known and given not in above:
@@ -209,7 +119,7 @@ def _members(kind: type) -> dict[str, tuple[Any, str]]:
         if one.__module__.split(".")[0] not in PACKAGES:
             continue
         names = dict.fromkeys(_set_on_self(one)) | dict.fromkeys(_slots(one))
-        annotations = inspect.get_annotations(one)
+        annotations = get_annotations(one, format=Format.STRING)
         names |= annotations | dict(vars(one))
         hidden = FOR_THE_PACKAGE.get(kind.__name__, "").split()
         for name, thing in names.items():
@@ -259,11 +169,14 @@ def _given(thing: Any, module: str) -> list[type]:
     if isinstance(thing, staticmethod | classmethod):
         thing = thing.__func__
     if inspect.isroutine(thing):
-        thing = getattr(thing, "__annotations__", {}).get("return", "")
+        thing = get_annotations(thing, format=Format.STRING).get("return", "")
     words = re.findall(r"\w+", thing if isinstance(thing, str) else "")
-    here = vars(sys.modules[module])
-    found = (here.get(word) for word in words)
-    return [one for one in found if isinstance(one, type) and _is_ours(one)]
+    found = (getattr(sys.modules[module], word, None) for word in words)
+    return [one for one in found if isinstance(one, type) and one.__module__.startswith(PACKAGES)]
+
+
+def _is_for_celery(kind: type) -> bool:
+    return kind.__module__.startswith("kombu_transport.")
 
 
 # --- arguments ------------------------------------------------------------------------------
@@ -273,8 +186,10 @@ def arguments_of(thing: Any, *, bound: bool = False) -> str:
     """Format a signature as `(a, b=, *, c=)`, omitting the first parameter if `bound`."""
     is_error = isinstance(thing, type) and issubclass(thing, BaseException)
     if is_error and not isinstance(thing.__init__, types.FunctionType):
-        return "(...)"  # any arguments; the reported signature varies by Python version
-    arguments = list(inspect.signature(thing).parameters.values())[bound:]
+        return "(...)"  # any arguments
+    arguments = list(inspect.signature(thing, annotation_format=Format.STRING).parameters.values())[
+        bound:
+    ]
     words, last = [], None
     for argument in arguments:
         if argument.kind is argument.KEYWORD_ONLY and last not in (
