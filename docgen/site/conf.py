@@ -36,8 +36,7 @@ copybutton_exclude = ".gp, .go"  # the same for `console` blocks, whose prompt c
 
 html_theme = "furo"
 html_title = f"{project} {release}"
-html_static_path = ["site.css", "redirect.js"]
-html_js_files = ["redirect.js"]
+html_static_path = ["site.css"]
 html_css_files = ["site.css"]
 html_use_index = html_domain_indices = False
 html_copy_source = False

@@ -1,12 +1,10 @@
-"""Adapts the Markdown pages to Sphinx: adds navigation, redirects and pages for linked files."""
+"""Adapts the Markdown pages to Sphinx: adds navigation and pages for linked files."""
 
 import os
 import posixpath
 import re
 from functools import partial
 from pathlib import Path
-
-from broker.cli.moved_pages import MOVED
 
 ROOT = Path(__file__).resolve().parents[2]
 SITE = ROOT / "build" / "site"
@@ -42,7 +40,6 @@ def manual_pages() -> dict[str, str]:
     pages["docs/reference/python.md"] += "\n## Classes and functions\n" + _toctree(
         ":glob:", ":maxdepth: 1", "/api/*"
     )
-    _add_redirects(pages)
     return pages
 
 
@@ -56,21 +53,6 @@ def _home_page(readme: str) -> str:
     sections.remove(reasons)
     top = f"{title}\n\n{summary}\n\n{configuration}\n```\n\n{picture}\n"
     return "\n## ".join([top, reasons, f"Try the demo\n{demo}", *sections])
-
-
-def _add_redirects(pages: dict[str, str]) -> None:
-    """Leave a link where a page or section was, which Sphinx checks and `redirect.js` follows."""
-    for old, new in sorted(MOVED.items()):
-        page, _, anchor = old.partition("#")
-        if "/" not in page:  # these names are older than the site
-            continue
-        new = posixpath.normpath(f"/docs/{new}")
-        if anchor:
-            link = f'<div data-moved="{anchor}" hidden>\n\n[→]({new})\n\n</div>'
-            pages[f"docs/{page}"] += f"\n{link}\n"
-        else:
-            link = f'<div data-moved="">\n\nSee []({new}).\n\n</div>'
-            pages[f"docs/{page}"] = f"{_UNLISTED}# This page has moved\n{link}\n"
 
 
 def _page_name(path: Path) -> str:

@@ -142,15 +142,3 @@ def test_copy_button_copies_code_without_prompts_or_output(page: Any, site_url: 
     assert copy("docs/reference/installation", "# systemctl disable").startswith("systemctl")
 
 
-def test_moved_pages_and_sections_redirect(page: Any, site_url: str) -> None:
-    for old, new in {
-        "reference/roles.html#admin": "reference/commands.html#required-roles",
-        "reference/protocol-numbers.html": "internals/protocol.html#protocol",
-        "guides/debugging-failures.html#timeline-limits": (
-            "reference/task-history.html#timeline-limits"
-        ),
-        "guides/locks.html#lock-types": "guides/locks.html#lock-types",
-    }.items():
-        page.goto(f"{site_url}docs/{old}", wait_until="commit")
-        page.wait_for_url(f"{site_url}docs/{new}")
-        assert page.locator(":target").is_visible()

@@ -32,7 +32,6 @@ OTHER_VARIABLES = {
 """Environment variables that have no corresponding option of `raftmq node`."""
 SAMPLES = {"NUMBER": "1", "NUMBER...": "1", "ID": "1", "...": ""}
 """Valid values for the placeholders in sample commands."""
-_STARTS = {"raftmq": cli, "celery": celery_raftmq}
 
 
 def _texts(page: Path) -> list[str]:
@@ -61,7 +60,8 @@ def _commands(page: Path) -> list[list[str]]:
 
 def _parse(words: list[str]) -> None:
     """Raise `click.UsageError` if the command or one of its options does not exist."""
-    command: click.Command = _STARTS[words[0]]
+    is_own = words[0] == "celery" and words[1] in celery_raftmq.commands
+    command: click.Command = celery_raftmq if is_own else cli
     # Pass the context settings, because a command caches the help option of its first context.
     context = click.Context(command, info_name=words[0], **command.context_settings)
     rest = words[1:]
