@@ -6,6 +6,7 @@ dependencies have not changed.
 
 import shutil
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 
 from tests.support import warm_start
@@ -17,8 +18,6 @@ RELEASES = tuple(Path(__file__).with_name("releases.txt").read_text().split())
 """docs/reference/compatibility.md has the version of each commit."""
 FIRST, SECOND, THIRD, FOURTH, V0_2, V0_3, V0_4, V0_5 = RELEASES[:8]
 LATEST = RELEASES[-1]
-PEERS = RELEASES[RELEASES.index(V0_2) :]
-"""The releases whose nodes can run beside current ones."""
 PACKAGES = ("broker", "kombu_transport", "raftlog")
 
 
@@ -26,9 +25,9 @@ class NoHistory(Exception):
     """Raised when an earlier version cannot be checked out."""
 
 
-def check_out(folder: Path, commit: str = FIRST) -> Path:
-    """Extract the packages of `commit` into the new directory `folder` and return it."""
-    words = ["git", "-C", str(ROOT), "archive", "--output", f"{folder}.tar", commit, *PACKAGES]
+def check_out(folder: Path, commit: str = LATEST, paths: Sequence[str] = PACKAGES) -> Path:
+    """Extract `paths` of `commit` into the new directory `folder` and return it."""
+    words = ["git", "-C", str(ROOT), "archive", "--output", f"{folder}.tar", commit, *paths]
     try:
         done = subprocess.run(words, capture_output=True, text=True, check=False)
     except FileNotFoundError:
@@ -37,7 +36,7 @@ def check_out(folder: Path, commit: str = FIRST) -> Path:
         raise NoHistory(f"commit {commit} not found (shallow clone?): {done.stderr.strip()}")
     with open_archive(f"{folder}.tar") as archive:
         archive.extractall(folder)
-    (support := folder / "tests" / "support").mkdir(parents=True)
+    (support := folder / "tests" / "support").mkdir(parents=True, exist_ok=True)
     shutil.copy(warm_start.__file__, support)  # needed to start the old version too
     return folder
 

@@ -8,15 +8,17 @@ import pytest
 from tests.support.cluster import READY_S, eventually
 from tests.support.commands import raftmq
 from tests.support.long_variants import long_cases
-from tests.upgrade.earlier import LATEST, PEERS, MixedVersionCluster, NoHistory, check_out
-
-with_each_peer = pytest.mark.parametrize("release", [*long_cases(PEERS[:-1]), LATEST])
-"""CI runs such a test only with the latest release, from which most clusters are upgraded."""
+from tests.upgrade.earlier import LATEST, MixedVersionCluster, NoHistory, check_out
 
 
 def oldest_and_latest(cases: Sequence[str]) -> list[object]:
     """Mark all other cases as `long`, so that a further release does not lengthen CI."""
     return [cases[0], *long_cases(cases[1:-1]), cases[-1]]
+
+
+@pytest.fixture
+def release() -> str:
+    return LATEST
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Exercises the task history, fairness keys and users with the code of ea1ab1a6 or later.
+"""Exercises the task history, fairness keys and users with the code of any supported release.
 
 python task_workload.py URL NAME
 

@@ -1,4 +1,4 @@
-"""Tests that a recent release's state matches on mixed replicas and survives an upgrade."""
+"""Tests that the latest release's state matches on mixed replicas and survives an upgrade."""
 
 import sys
 from pathlib import Path
@@ -15,8 +15,8 @@ from broker.testing.celery_worker import running_worker
 from raftmq import TaskFilter
 from tests.support.cluster import NODES, READY_S, eventually, python_environment
 from tests.upgrade import task_workload
-from tests.upgrade.earlier import PEERS, V0_2, V0_5, MixedVersionCluster, NoHistory, check_out
-from tests.upgrade.rolling import finalize, oldest_and_latest, replace, upgrade_stopped
+from tests.upgrade.earlier import V0_5, MixedVersionCluster, NoHistory, check_out
+from tests.upgrade.rolling import finalize, replace, upgrade_stopped
 from tests.upgrade.task_workload import OUTCOMES, PASSWORD
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -53,12 +53,9 @@ def state_of(cluster: MixedVersionCluster, id: str) -> list[object]:
         ]
 
 
-@pytest.mark.parametrize("release", oldest_and_latest(PEERS))
-def test_replica_state_stays_consistent_during_and_after_upgrade(
-    tmp_path: Path, release: str
-) -> None:
+def test_replica_state_stays_consistent_during_and_after_upgrade(tmp_path: Path) -> None:
     try:
-        code = check_out(tmp_path / "earlier", release)
+        code = check_out(tmp_path / "earlier")
     except NoHistory as why:
         pytest.skip(str(why))
     names = ("old", "new")
@@ -101,7 +98,7 @@ def test_replica_state_stays_consistent_during_and_after_upgrade(
 
 def test_upgrade_can_be_rolled_back_while_hold_upgrades_is_set(tmp_path: Path) -> None:
     try:
-        code = check_out(tmp_path / "earlier", V0_2)
+        code = check_out(tmp_path / "earlier")
     except NoHistory as why:
         pytest.skip(str(why))
     keys = [f"celery-task-meta-{number}" for number in range(100)]

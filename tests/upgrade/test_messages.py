@@ -25,7 +25,7 @@ from broker.wire.task_ends import WORKER_LOST_TEXT
 from broker.wire.tasks import OTHER_TASKS
 from broker.wire.unique import SUPERSEDED
 from tests.support.cluster import READY_S, eventually
-from tests.upgrade.earlier import V0_2, MixedVersionCluster, NoHistory, check_out
+from tests.upgrade.earlier import MixedVersionCluster, NoHistory, check_out
 from tests.upgrade.rolling import replace
 
 
@@ -57,7 +57,7 @@ def test_phrases_that_releases_recognize_are_unchanged() -> None:
 @pytest.fixture(scope="module")
 def code(tmp_path_factory: pytest.TempPathFactory) -> Path:
     try:
-        return check_out(tmp_path_factory.mktemp("code") / "earlier", V0_2)
+        return check_out(tmp_path_factory.mktemp("code") / "earlier")
     except NoHistory as why:
         pytest.skip(str(why))
 

@@ -4,15 +4,13 @@ import pytest
 
 from tests.end_to_end.http_calls import done
 from tests.end_to_end.queries import read
-from tests.support.commands import raftmq
-from tests.upgrade.earlier import FIRST, MixedVersionCluster
-from tests.upgrade.rolling import cluster, replace, with_each_peer
+from tests.upgrade.earlier import MixedVersionCluster
+from tests.upgrade.rolling import cluster, release, replace
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
-__all__ = ["cluster"]
+__all__ = ["cluster", "release"]
 
 
-@with_each_peer
 def test_both_versions_report_on_whole_cluster(cluster: MixedVersionCluster) -> None:
     replace(cluster, "n1", kill=False)
     today, earlier, _ = cluster.nodes
@@ -32,14 +30,3 @@ def test_both_versions_report_on_whole_cluster(cluster: MixedVersionCluster) -> 
     done(today, "POST", "/queues/%2F/q2/pause", {})
     paused = {q["name"]: q["paused_since_ms"] for q in read(today, "/queues") if q["settings"]}
     assert paused["q1"] and paused["q2"]
-
-
-@pytest.mark.parametrize("release", [FIRST])
-def test_check_stop_uses_given_http_ports_of_old_nodes(cluster, tmp_path) -> None:
-    def check_stop(*options):
-        url = ",".join(cluster.http_urls)
-        return raftmq("cluster", "check-stop", "n2", "--url", url, *options, cwd=tmp_path)
-
-    assert check_stop("--wait", "20s").stdout.startswith("yes, n2 can stop")
-    cluster.kill("n3")
-    assert check_stop().stdout.startswith("no, do not stop n2")

@@ -1,4 +1,4 @@
-"""Tests that workers of 0.3.0 and current ones share a queue and each other's checkpoints."""
+"""Tests that released and current workers share a queue and each other's checkpoints."""
 
 import os
 import shutil
@@ -14,7 +14,7 @@ from celery import Celery
 from broker.client import Client, TaskFilter
 from tests.support.celery_worker import lines_of
 from tests.support.cluster import ROOT, Cluster, eventually, python_environment
-from tests.upgrade.earlier import V0_3, NoHistory, check_out
+from tests.upgrade.earlier import NoHistory, check_out
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -62,7 +62,7 @@ class Export:
 @pytest.mark.parametrize(("leaving", "staying"), [("old", "new"), ("new", "old")])
 def test_workers_share_queue_and_resume_each_others_tasks(tmp_path, leaving, staying):
     try:
-        code = {"old": check_out(tmp_path / "earlier", V0_3), "new": ROOT}
+        code = {"old": check_out(tmp_path / "earlier"), "new": ROOT}
     except NoHistory as why:
         pytest.skip(str(why))
     shutil.copy(Path(__file__).with_name("resuming_app.py"), tmp_path)

@@ -26,62 +26,35 @@ from tests.support.commands import raftmq
 from tests.upgrade import traffic
 from tests.upgrade.deployed import DeployedCluster
 from tests.upgrade.earlier import (
-    FOURTH,
-    LATEST,
-    PEERS,
-    RELEASES,
-    V0_2,
-    V0_3,
     MixedVersionCluster,
     NoHistory,
     check_out,
 )
 from tests.upgrade.programs import Programs, assert_nothing_is_lost
-from tests.upgrade.rolling import cluster, finalize, replace, with_each_peer
+from tests.upgrade.rolling import cluster, finalize, release, replace
 
-__all__ = ["cluster"]
+__all__ = ["cluster", "release"]
 
 
 @pytest.mark.parametrize(
-    ("release", "stage_s", "pause_s"),
+    ("stage_s", "pause_s"),
     [
-        *(
-            pytest.param(
-                *(release, 0.5, 0.1),
-                id=f"quick-{release}",
-                marks=[pytest.mark.slow, pytest.mark.timeout(600)],
-            )
-            for release in (FOURTH, LATEST)
-        ),
-        *(
-            pytest.param(
-                *(release, 20.0, 0.005),
-                id=f"long-{release}",
-                marks=[pytest.mark.long, pytest.mark.timeout(900)],
-            )
-            for release in RELEASES
-        ),
+        pytest.param(0.5, 0.1, id="quick", marks=[pytest.mark.slow, pytest.mark.timeout(600)]),
+        pytest.param(20.0, 0.005, id="long", marks=[pytest.mark.long, pytest.mark.timeout(900)]),
     ],
 )
 def test_rolling_upgrade_does_not_lose_duplicate_or_reorder_messages(
     cluster: MixedVersionCluster,
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
-    release: str,
     stage_s: float,
     pause_s: float,
 ) -> None:
-    """Older nodes roll through the oldest of `PEERS`, and their clients stay as they are.
-
-    `stage_s` is the delay between node upgrades, and `pause_s` is the delay between a client's
-    calls of the same kind.
-    """
+    """`stage_s` is the delay between upgrades, and `pause_s` that between a client's calls."""
     programs = Programs(cluster, tmp_path / "programs", pause_s)
-    steps = [] if release in PEERS else [check_out(tmp_path / "step", PEERS[0])]
-    for step in (*steps, None):
-        for id in ("n1", "n2", "n3"):
-            time.sleep(stage_s)
-            replace(cluster, id, kill=id == "n2", code=step)
+    for id in ("n1", "n2", "n3"):
+        time.sleep(stage_s)
+        replace(cluster, id, kill=id == "n2")
     time.sleep(stage_s)
     seen = programs.end()
     for name, code in (("old", tmp_path / "earlier"), ("new", ROOT)):
@@ -101,7 +74,6 @@ def test_rolling_upgrade_does_not_lose_duplicate_or_reorder_messages(
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@with_each_peer
 def test_held_upgrade_and_its_rollback_lose_nothing_under_load(cluster, tmp_path):
     finalize(cluster, tmp_path)
     with Client(cluster.url) as client:
@@ -126,9 +98,8 @@ def test_held_upgrade_and_its_rollback_lose_nothing_under_load(cluster, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@with_each_peer
 def test_old_and_new_cli_can_back_up_mixed_cluster(
-    cluster: MixedVersionCluster, tmp_path: Path, release: str
+    cluster: MixedVersionCluster, tmp_path: Path
 ) -> None:
     with Client(cluster.url) as client:
         for number in range(30):
@@ -143,22 +114,9 @@ def test_old_and_new_cli_can_back_up_mixed_cluster(
     assert code == 0, log.read_text()
     done = raftmq("backup", new, "--every=1d", "--url", cluster.url, cwd=tmp_path, timeout_s=60.0)
     assert done.returncode == 0, done.stderr
-    is_unrecorded = "the backup is complete, but it was not recorded" in done.stderr
-    assert is_unrecorded == (release in (V0_2, V0_3))
+    assert "not recorded" not in done.stderr
     for file in (old, new):
         assert verify_backup(file, lambda text: None).bodies == 30
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("release", [V0_2, V0_3])
-def test_old_node_does_not_widen_the_mute_of_one_node(
-    cluster: MixedVersionCluster, tmp_path: Path
-) -> None:
-    replace(cluster, "n2", kill=False)
-    words = ("warning", "mute", "RaftMQDiskSlow", "1h", "--node=n1", "--url")
-    for node in ("n1", "n2"):
-        done = raftmq(*words, cluster.url_of(node), cwd=tmp_path)
-        assert done.returncode == 1 and "upgrade" in done.stderr, done.stderr
 
 
 class TaskSender(Publisher):
@@ -175,11 +133,10 @@ class TaskSender(Publisher):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@with_each_peer
-def test_tasks_keep_running_during_upgrade_with_deploy_files(tmp_path: Path, release: str) -> None:
+def test_tasks_keep_running_during_upgrade_with_deploy_files(tmp_path: Path) -> None:
     """The worker runs the earlier version, and the producer runs the current one."""
     try:
-        code = check_out(tmp_path / "earlier", release)
+        code = check_out(tmp_path / "earlier")
     except NoHistory as why:
         pytest.skip(str(why))
     done = tmp_path / "done"

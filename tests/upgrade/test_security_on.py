@@ -54,7 +54,7 @@ def test_nothing_is_lost_when_security_is_enabled_and_disabled(tmp_path: Path) -
         assert_nothing_is_lost(before.end())
 
         nodes = ",".join(node.address for node in cluster.nodes)
-        urls = {  # the old client has no TLS, which is allowed on localhost
+        urls = {  # a client without TLS is allowed on localhost
             "old": f"raftmq://shop:{password}@{nodes}/shop",
             "new": f"raftmqs://shop:{password}@{nodes}/shop?ca={trust.ca}",
         }

@@ -8,9 +8,16 @@ from broker.wire.status import decode_cluster
 from tests.end_to_end.cluster.members import MOVED_S, QUEUE, done, members, raftmq, wait_settled
 from tests.end_to_end.traffic import Publisher, assert_each_once, publish, receive
 from tests.support.cluster import READY_S, Cluster, ClusterNode, eventually
-from tests.upgrade.earlier import MixedVersionCluster, NoHistory, check_out
 
 pytestmark = pytest.mark.slow
+
+UNEVEN_NODE = """
+from broker.cli import cli
+from broker.core.cluster.members.membership import NodeList
+
+NodeList._spread_first_copies = lambda self: None
+cli()
+"""
 
 
 def copies(cluster: Cluster) -> list[int]:
@@ -25,17 +32,18 @@ def is_complete(node: ClusterNode) -> bool:
     return seen is not None and seen.settled and all(each.known for each in seen.nodes)
 
 
-def test_rebalance_after_upgrade_completes_despite_killed_node(
-    tmp_path: Path,
-) -> None:
-    try:
-        code = check_out(tmp_path / "earlier")
-    except NoHistory as why:
-        pytest.skip(str(why))
-    with MixedVersionCluster(tmp_path / "cluster", code, nodes=5, shards=6) as cluster:
+class UnevenCluster(Cluster):
+    """Its first start leaves the replicas where hashing puts them, as releases before 0.2.0 did."""
+
+    def arguments(self, node):
+        python, *words = super().arguments(node)
+        return [python, *(words if node.log() else ["-c", UNEVEN_NODE, *words[2:]])]
+
+
+def test_rebalance_completes_despite_killed_node(tmp_path: Path) -> None:
+    with UnevenCluster(tmp_path, nodes=5, shards=6) as cluster:
         eventually(lambda: is_complete(cluster.nodes[0]), READY_S, "a list with all disks")
         cluster.stop()
-        cluster.earlier.clear()
         cluster.start()
         cluster.wait_ready()
         eventually(lambda: copies(cluster) == [2, 2, 3, 4, 4], MOVED_S, "the copies of before")

@@ -202,15 +202,6 @@ def guarded_before_upgrade(server: Server) -> None:
     server.assert_exposure_refused()
 
 
-def open_despite_required_security(server: Server) -> None:
-    server.restart_exposed(RAFTMQ_REQUIRE_SECURITY="1")
-    assert server.get("/users", scheme="http")[0] == 200
-    server.earlier.clear()
-    server.assert_exposure_refused(RAFTMQ_REQUIRE_SECURITY="1")
-    server.restart_exposed(RAFTMQ_REQUIRE_SECURITY="1", RAFTMQ_ALLOW_ANONYMOUS="1")
-    server.assert_open()
-
-
 if __name__ == "__main__":
     Starter.warm = True
     with Server(Path(sys.argv[2])) as started:

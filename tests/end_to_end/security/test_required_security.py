@@ -28,23 +28,19 @@ def test_node_that_first_ran_on_loopback_requires_remote_logins(tmp_path):
     assert run_scenario(SINGLE_NODE, "exposed_later", tmp_path) == 0
 
 
-def check_out_earlier(folder, commit):
+def check_out_earlier(folder):
     try:
-        check_out(folder / "earlier", commit)
+        check_out(folder / "earlier")
     except NoHistory as error:
         pytest.skip(str(error))
 
 
-@pytest.mark.parametrize(
-    ("scenario", "commit"),
-    [("guarded_before_upgrade", "24efbae7"), ("open_despite_required_security", "5bc3e2f3")],
-)
-def test_upgraded_node_refuses_to_start_only_if_it_was_open(scenario, commit, tmp_path):
-    check_out_earlier(tmp_path, commit)
-    assert run_scenario(SINGLE_NODE, scenario, tmp_path) == 0
+def test_upgraded_node_refuses_to_start_only_if_it_was_open(tmp_path):
+    check_out_earlier(tmp_path)
+    assert run_scenario(SINGLE_NODE, "guarded_before_upgrade", tmp_path) == 0
 
 
 @pytest.mark.timeout(300)
 def test_open_cluster_is_upgraded_and_rolled_back_under_load(tmp_path):
-    check_out_earlier(tmp_path, "24efbae7")
+    check_out_earlier(tmp_path)
     assert run_scenario("tests.upgrade.open_cluster", tmp_path) == 0

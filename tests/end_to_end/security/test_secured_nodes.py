@@ -18,8 +18,7 @@ from broker.security.tls import Tls, TlsFiles, client_context
 from broker.wire.zmtp import encode_frame, encode_handshake
 from tests.support.certificates import Authority, settings_of
 from tests.support.cluster import NODES, Cluster, ClusterNode, eventually, python_environment
-from tests.upgrade.earlier import PEERS, MixedVersionCluster, NoHistory, check_out
-from tests.upgrade.rolling import oldest_and_latest
+from tests.upgrade.earlier import MixedVersionCluster, NoHistory, check_out
 
 PASSWORD = "password-of-admin"
 FIRST, SECOND = "the-first-secret-of-nodes", "the-second-secret-of-nodes"
@@ -236,12 +235,11 @@ def test_peers_connect_during_flood_of_unauthenticated_connections(
     assert len(lines) < 60
 
 
-@pytest.mark.parametrize("release", oldest_and_latest(PEERS))
 def test_peer_authentication_is_compatible_with_previous_release(
-    trust: TlsFiles, tmp_path: Path, release: str
+    trust: TlsFiles, tmp_path: Path
 ) -> None:
     try:
-        code = check_out(tmp_path / "earlier", release)
+        code = check_out(tmp_path / "earlier")
     except NoHistory as why:
         pytest.skip(str(why))
     ours = settings(trust)

@@ -198,7 +198,7 @@ def test_doctor_names_the_certificate_of_a_node_that_it_does_not_trust(
     assert "does not contain the CA that signed its certificate" in report
 
 
-def test_tls_cluster_works_with_plaintext_node_and_client_of_first_release(
+def test_tls_cluster_works_with_plaintext_node_and_client_of_latest_release(
     used: TlsFiles, tmp_path: Path
 ) -> None:
     """Nodes use TLS with each other and plaintext with the node that has no certificate."""
