@@ -165,7 +165,7 @@ class _FounderExchange:
                     said = text
                 if step is not NextStep.WAIT:
                     return step
-                with suppress(asyncio.TimeoutError):
+                with suppress(TimeoutError):
                     await asyncio.wait_for(self._came.wait(), left_s)
                 self._came.clear()
                 self._serve()

@@ -95,7 +95,7 @@ class FoundErasable(msgspec.Struct, frozen=True, array_like=True):
     found: list[Erasable]
     next: tuple[int, ...] | None
     left: int = 0  #: number of runs still to be scanned
-    embedded: bool = False  #: every node applied `FindErasable.embedded`; older ones ignore it
+    embedded: bool = False  #: `FindErasable.embedded` was applied; clients of 0.5.0 check this
     truncated: dict[str, int] = {}  #: see `Remaining.truncated_runs`
     unsearched: Unsearched = msgspec.field(default_factory=Unsearched)
 

@@ -25,8 +25,7 @@ support fairness keys.
 EXEMPT: Final = False
 """The value of the `KEY_LOGGED` option for a message that no limit or hold applies to.
 
-That option is reused because older nodes already reject it from clients, so a client cannot get an
-exemption into the log through an older node.
+Nodes reject that option from clients, so a client cannot get an exemption into the log.
 """
 
 KEY_BYTES_MAX: Final = 255

@@ -54,7 +54,7 @@ class LiveFilter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     root_id: str = ""
     group_id: str = ""
     is_retry: bool | None = None  #: only retries, or only first attempts; None: both
-    session: int = 0  #: skip the tasks in flight to other sessions; nodes of 0.2.0 ignore it
+    session: int = 0  #: skip the tasks in flight to other sessions
     root_ids: Annotated[tuple[str, ...], Meta(max_length=ROOTS_MAX)] = ()
 
 
@@ -88,7 +88,7 @@ class LiveTask(msgspec.Struct, array_like=True, gc=False):
 
     It is listed anyway, because it may occupy one of its worker's slots.
     """
-    root_id: str = ""  #: "" from nodes before 0.4.0
+    root_id: str = ""
 
 
 class ScannedTasks(msgspec.Struct, array_like=True):

@@ -25,7 +25,7 @@ class Hello(Operation, frozen=True, tag=1):
     user: str
     credentials: dict[str, bytes]  #: reserved for authentication
     grace_ms: int  #: requested grace period, capped by the node; 0: the node's `grace_ms`
-    client: dict[str, str]  #: informational: hostname, pid, product, version
+    client: dict[str, str]  #: hostname, pid, product, version; see `outdated_client_error`
     seq: int = 0  #: the session's next seq; lower seqs belong to other connections; 0: not sent
     turn: int = 0  #: the client's connection count, used to detect a stale `Hello`
 
@@ -33,8 +33,7 @@ class Hello(Operation, frozen=True, tag=1):
 SILENCE_GRACE: Final = "silence_grace_ms"
 """The key in `Hello.client` that requests a longer grace period for a client that has gone silent.
 
-It applies unless a node saw the client close its connection. As a client property, it is also
-stored for a session that a node of an earlier release opens.
+It applies unless a node saw the client close its connection.
 """
 
 
@@ -56,7 +55,7 @@ class Welcome(Answer, frozen=True, tag=1):
     nodes: list[str]  #: host:port of every node, for reconnecting
     header_bytes_max: int = 1 << 20
     shards: int = 0  #: number of shards in the cluster, for `placement.cache_shard`
-    feature: int = 0  #: this node's newest `Feature`; 0: older than `TASK_RECORDS`
+    feature: int = 0  #: this node's feature level; see `Release`
     #: epoch since which this node has hosted the session; 0: not sent. An attempt that the client
     #: abandoned may have moved the session away in between.
     arrival: int = 0
@@ -177,7 +176,7 @@ class Inspect(ClientOperation, frozen=True, tag=17):
     `what` is "queues", "sessions", "status", "exchanges", "bindings", "policies", "arguments" or
     "paused_tasks".
     The last four are read from the latest topology. `arguments` can filter them by `vhost`, and can
-    filter bindings by `exchange` or `queue`. From 0.4.0, it can filter queues by `vhost`,
+    filter bindings by `exchange` or `queue`. It can filter queues by `vhost`,
     `name` and `having` (a `QueueContent`).
     """
 

@@ -84,7 +84,7 @@ class ShardSample(msgspec.Struct, frozen=True, array_like=True):
     start_ms: int
     queues: QueueTable
     totals: dict[str, QueueRow]  #: by virtual host
-    delivered: int | None = None  #: from all recorded queues; version 0.2.0 does not report it
+    delivered: int | None = None  #: from all recorded queues; None if 0.2.0 recorded the sample
 
 
 class ClusterTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -276,8 +276,7 @@ ENDS_TASKS: Final = "x-ends-tasks"
 ENDS_TASKS_LOGGED: Final = "ends-tasks"
 """The name of `ENDS_TASKS` in the log.
 
-Nodes of earlier releases copy `ENDS_TASKS` into the log unchanged. That name must have no effect
-there, because their replicas would not honor it.
+Logs of earlier releases contain `ENDS_TASKS` itself, which must have no effect when they replay.
 """
 
 ENDS_REMOVED: Final = "x-ends-removed-tasks"
@@ -468,12 +467,9 @@ class Browse(ClientOperation, frozen=True, tag=26):
     older_ms: int = 0  #: only messages that are at least this old
     ids: Ids = ()  #: only these messages, regardless of their state
     preview: int = 200  #: number of body characters to include
-    key: str = ""  #: only messages with this fairness key; earlier nodes ignore it
+    key: str = ""  #: only messages with this fairness key
     brief: bool = False
-    """Leave out the fields that counting does not need, unless the message was dead-lettered.
-
-    Nodes before 0.4.0 ignore it.
-    """
+    """Leave out the fields that counting does not need, unless the message was dead-lettered."""
     whole: bool = False
     """Reply with a `PayloadPage` of the messages in `ids`. Nodes before 0.6.0 ignore it."""
     lost: bool = False

@@ -1,7 +1,7 @@
 """The publish option with which a message is queued once, although several sessions send it.
 
-The publisher's node validates `RESEND` and writes it to the log as `RESEND_LOGGED`, if all nodes
-support it. Nodes of earlier releases log `RESEND` unchanged, without effect.
+The publisher's node validates `RESEND` and writes it to the log as `RESEND_LOGGED`. Logs of earlier
+releases contain `RESEND` itself, which has no effect there.
 """
 
 from typing import Annotated, Final
@@ -24,7 +24,7 @@ class Resend(msgspec.Struct, frozen=True, array_like=True, gc=False):
     step: _Number = 0
     """A hash that identifies a workflow step that two workers may send, or 0."""
     step_ms: _Number = 0
-    """How long the queue remembers `step` below `Release.V0_5`; see `queues/step_ids.py`."""
+    """How long the queue remembers `step` in a log from before 0.5.0; see `queues/step_ids.py`."""
 
 
 def resend_of(value: object) -> Resend | None:

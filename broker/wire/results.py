@@ -28,8 +28,7 @@ class ToResults(Command, frozen=True):
 class PutResult(OnResult, frozen=True, tag=30):
     """Store a value under a key. Reply: True, or False if the existing value was kept.
 
-    The last four fields keep an earlier state of a task from replacing a later one. They have no
-    effect until the cluster has enabled `Release.V0_4`.
+    The last four fields keep an earlier state of a task from replacing a later one.
 
     Attributes:
         after: The seq of an earlier write to the key. While the client may still retry that write,
@@ -248,7 +247,7 @@ class GetChordValues(OnResult, frozen=True, tag=39):
     start: int = 0
     progress: bool = False
     """Return ([], None, progress) instead of values. The progress is as in `StartChord`, or None if
-    the chord does not exist. Nodes of earlier versions ignore this flag and return values.
+    the chord does not exist.
     """
 
 

@@ -235,8 +235,7 @@ class HistorySize(msgspec.Struct, frozen=True, kw_only=True):
     oldest_ms: int | None = None  #: when the oldest recorded task finished
     erasures_pending: int = 0  #: unfinished batches of `raftmq task erase` in this virtual host
     runs_since_ms: int | None = None
-    """No run that finished since then has been deleted, except by erasure. It is 0 if none has,
-    and null until the cluster has been upgraded to 0.4.0.
+    """No run that finished since then has been deleted, except by erasure. It is 0 if none has.
     """
     failures_since_ms: int | None = None  #: the same for failed runs, which are kept longer
 
@@ -291,7 +290,7 @@ class CountTasks(ClientOperation, frozen=True, tag=104):
     merge_ms: int = 0
     """If set, a shard may add up slices that are in the same interval of this length, and return
     the sum as a slice of that interval. Slices before `since_ms` or from `until_ms` on are never
-    added to others. Nodes before 0.4.0 merge nothing.
+    added to others.
     """
     until_ms: int = 0  #: only limits merging; 0: no limit
 

@@ -110,7 +110,7 @@ class BackupAnswer(msgspec.Struct, frozen=True, array_like=True):
     now_ms: int  #: the leader's wall-clock time
     left: int  #: number of bodies that remain
     part: BackupPart | None = None  #: None if the backup has caught up
-    replica: int = 0  #: Raft ID of the sender; 0 from nodes of 0.2.0 and earlier
+    replica: int = 0  #: Raft ID of the sender
 
 
 class BackupSource:

@@ -271,7 +271,7 @@ class Operations:
                     return
         may_be_applied = local.may_be_applied(seq)
         if type(operation) in ADDS_DATA:
-            # Older clients do not indicate which operations are retries.
+            # A client that omits `Hello.seq` does not indicate which operations are retries.
             is_repeated = may_be_applied and local.others != SEQ_MAX
             if why := self._rejection(operation, sends, caller.vhost, is_repeated=is_repeated):
                 self._reject_for_capacity(local, seq, why)

@@ -9,8 +9,7 @@ used because its I/O thread would have to be woken for every frame, at both ends
 link send heartbeats and close the link after `link_lost_ms` of silence.
 
 If the node has a certificate, peer links use TLS and carry the node's proof of membership
-(`peer_auth.py`). Unless security is on, they fall back to plaintext for peers without TLS, such as
-older versions.
+(`peer_auth.py`). Unless security is on, they fall back to plaintext for peers without TLS.
 """
 
 import asyncio
