@@ -283,7 +283,7 @@ def result_time_ms(meta: Mapping[str, Any], now_s: float) -> int | None:
     moment = meta.get("date_done")
     with suppress(ValueError, OverflowError, OSError):
         if isinstance(moment, str):
-            moment = datetime.fromisoformat(moment.replace("Z", "+00:00"))
+            moment = datetime.fromisoformat(moment)
         if isinstance(moment, datetime):
             # Depending on the backend and database, a naive datetime is local time or UTC.
             in_utc = moment.replace(tzinfo=moment.tzinfo or UTC)
