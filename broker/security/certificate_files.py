@@ -12,13 +12,9 @@ import re
 import ssl
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from contextlib import contextmanager
 from shlex import quote
 from typing import Final, NamedTuple
-
-from broker.errors import ConfigError
-from broker.system.text_files import decode_text
 
 CERTIFICATE: Final = "certificate"
 KEY: Final = "private key"
@@ -137,6 +133,8 @@ def check_file(path: str, data: bytes, wanted: str) -> None:
     if found.certificates or found.keys:
         other = CERTIFICATE if found.certificates else KEY
         raise PemFault(f"contains a {other} but no {wanted}: check that it is the right file")
+    if b"\0" in data and not _der_kind(data):
+        raise PemFault("is not UTF-8 text: save the file as UTF-8")
     raise PemFault(f"contains no {wanted} in PEM format")
 
 
@@ -153,9 +151,8 @@ _COMMANDS: Final = {
 
 
 def _text(data: bytes) -> str:
-    with suppress(ConfigError):
-        return decode_text(Path(), data)
-    return ""
+    """Decode leniently, because OpenSSL also ignores the text outside the PEM blocks."""
+    return data.decode("utf-8-sig", "replace")
 
 
 def _der_kind(data: bytes) -> str:

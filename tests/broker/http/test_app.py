@@ -179,9 +179,13 @@ def test_queues_beyond_metrics_limit_are_only_counted(
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
-def test_request_body_may_use_windows_encodings(encoding: str) -> None:
+def test_request_body_must_be_utf_8(encoding: str) -> None:
     body = '{"queues_max": 5}\r\n'.encode(encoding)
-    assert ask(View(), "/cluster/limits", "POST", body)[0] == 200
+    status, _, answer = ask(View(), "/cluster/limits", "POST", body)
+    if encoding == "utf-8-sig":
+        assert status == 200
+    else:
+        assert status == 400 and "UTF-8" in json.loads(answer)["error"]
 
 
 def test_response_to_limit_change_is_sent_after_change_is_applied(

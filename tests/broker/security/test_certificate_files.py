@@ -77,14 +77,13 @@ FORMS: dict[str, Change] = {
     "as it is": bytes,
     "with CRLF": lambda data: data.replace(b"\n", b"\r\n"),
     "with a byte order mark": lambda data: b"\xef\xbb\xbf" + data,
-    "as PowerShell writes it": lambda data: data.decode().replace("\n", "\r\n").encode("utf-16"),
     "indented, with blanks at the ends": lambda data: data.replace(b"\n", b"  \n  "),
     "after a name in Windows-1252": lambda data: "subject=CN = Zürich\n".encode("cp1252") + data,
 }
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_pem_files_accept_any_text_encoding(
+def test_pem_files_accept_what_editors_add(
     form: str, root: Authority, issuing: Authority, trust: TlsFiles, copy: Callable[..., str]
 ) -> None:
     change = FORMS[form]
@@ -92,6 +91,12 @@ def test_pem_files_accept_any_text_encoding(
     key = copy("key", change(Path(trust.key).read_bytes()))
     ca = copy("ca", change(Path(root.ca).read_bytes()))
     verify_handshake(TlsFiles("", cert, key), ca)
+
+
+def test_pem_file_in_utf_16_is_rejected(root: Authority, copy: Callable[..., str]) -> None:
+    ca = copy("ca", Path(root.ca).read_text().encode("utf-16"))
+    with pytest.raises(ConfigError, match="save the file as UTF-8"):
+        context_for(TlsFiles(ca))
 
 
 def test_tilde_in_file_paths_is_expanded(

@@ -22,9 +22,9 @@ def test_every_secret_has_file_setting() -> None:
     assert names.issuperset(f"{name}_file" for name in SECRETS)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_secret_file_accepts_any_encoding_and_line_ending(
+def test_secret_file_accepts_byte_order_mark_and_any_line_ending(
     encoding: str, end: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "secret"

@@ -274,7 +274,7 @@ def test_url_is_never_shown_or_exported(cluster, tmp_path):
     assert call(node, "PUT", "/webhooks", {"url": f"127.0.0.1/{SECRET}"})[0] == 400
     with Receiver() as receiver:
         receiver.behavior = 404
-        file.write_text(f"{receiver.url}\n", "utf-16")
+        file.write_text(f"{receiver.url}\n", "utf-8-sig")
         assert raftmq(cluster, "webhook", "set", file)[0] == 0
         done(node, "PUT", "/webhooks", {"url": receiver.url, "heartbeat": True})
         code, output = raftmq(cluster, "webhook", "test")
