@@ -151,8 +151,7 @@ def application(
 
 async def _release_handlers(_: web.Application) -> None:
     """Clear aiohttp's global cache, which would keep a rebuilt node's previous state in memory."""
-    if cache := getattr(web_app, "_cached_build_middleware", None):  # not in every version
-        cache.cache_clear()
+    web_app._cached_build_middleware.cache_clear()
 
 
 @web.middleware

@@ -203,7 +203,7 @@ class Tls:
 
     def peer_chain(self, *, verified: bool) -> list[Certificate]:
         """Return the other side's certificates, its own first, as verified or else as sent."""
-        # The public methods were added in Python 3.13, and do not decode the certificates.
+        # The public methods do not decode the certificates.
         inner = self._object._sslobj  # type: ignore[attr-defined]
         chain = inner.get_verified_chain() if verified else inner.get_unverified_chain()
         return [Certificate(each.get_info(), each.public_bytes()) for each in chain]

@@ -77,9 +77,9 @@ class RequestGuard:
     """Rolls back a lock request when garbage-collected, unless `kept` is set.
 
     An interrupt can occur between any two statements. The guard is then destroyed with its stack
-    frame and rolls back the request. `kept` is an attribute rather than a method because Python
-    3.10 can raise an interrupt right after a method call, which would be after the guard is
-    disarmed but before the caller's `with` block starts.
+    frame and rolls back the request. `kept` is an attribute rather than a method because an
+    interrupt right after that call would fall between disarming the guard and the caller's `with`
+    block.
     """
 
     __slots__ = ("_acquires", "kept", "request")

@@ -348,7 +348,7 @@ class BaseLock:
         except RaftMQError as failure:
             if error is None:
                 raise
-            if not isinstance(error, LockLost) and hasattr(error, "add_note"):
+            if not isinstance(error, LockLost):
                 error.add_note(f"and {failure}")
 
     async def _release_all(self) -> None:
