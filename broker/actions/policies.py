@@ -6,7 +6,6 @@ from msgspec import Meta
 
 from broker.actions.action import Action, DoneView, Plan, ReadAction, Report, Settings
 from broker.actions.policy_effects import PolicyEffects, list_policies, predict_effects
-from broker.actions.policy_effects import queues_losing_messages as queues_losing_messages
 from broker.core.metadata.policy_conflicts import PolicyConflict
 from broker.errors import NotFound
 from broker.tables import Columns, format_item_table, pairs

@@ -21,7 +21,7 @@ from broker.client.queues.events import Event
 from broker.client.queues.history import QueueHistoryCalls
 from broker.client.queues.keys import KeyCalls
 from broker.client.queues.messages import Messages
-from broker.client.queues.topology import TopologyCalls
+from broker.client.queues.topology import QueueInfo, TopologyCalls  # noqa: F401  for old pickles
 from broker.client.results import Results
 from broker.client.session.calls import WINDOW, WINDOW_BYTES, Call
 from broker.client.session.checks import check_sendable, checked_seconds

@@ -3,3 +3,5 @@
 Start with `cache.py`, the public class. `coherence.py` drops a copy when the leader recalls it,
 and `leases.py` renews the leases that keep the copies valid.
 """
+
+lazy from broker.client.cache.cache import CacheStats  # noqa: F401  for old pickles

@@ -25,6 +25,7 @@ from broker.errors import (
     ConfigError,
     ContentTooLarge,
 )
+lazy from broker.client.queues.topology import Policy, QueueInfo  # noqa: F401  for old pickles
 
 
 class Pending(Call):

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from broker.actions.policies import queues_losing_messages
+from broker.actions.policy_effects import queues_losing_messages
 from broker.cli import action_commands, cli
 from broker.cli.named_values import settings_from
 from tests.broker.cli.samples import queue

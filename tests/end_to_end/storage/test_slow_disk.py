@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client, Pending
-from broker.errors import NO_ROOM, ConnectFailed, ResourceExhausted
+from broker.errors import NO_SPACE_FOR, ConnectFailed, ResourceExhausted
 from tests.end_to_end.storage.stalls import slow_down, stall, stalling_cluster, unstall
 from tests.end_to_end.traffic import Publisher, assert_each_once, receive
 from tests.support.cluster import ClusterNode, eventually
@@ -203,7 +203,7 @@ def test_single_node_does_not_exceed_capacity_during_stalled_write(tmp_path: Pat
 
             def is_refused() -> bool:
                 sent.extend(client.publish_nowait(BODY, "", "work") for _ in range(4))
-                return NO_ROOM in node.log() or len(sent) * len(BODY) > STORE_BYTES
+                return NO_SPACE_FOR in node.log() or len(sent) * len(BODY) > STORE_BYTES
 
             eventually(is_refused, 20.0, "the node to refuse messages")
             sent += [client.publish_nowait(BODY, "", "work") for _ in range(40)]
