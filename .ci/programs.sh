@@ -54,4 +54,13 @@ provide_programs() {
     test "${#missing[@]}" -eq 0 || { echo "Still not found. Install: ${missing[*]}" >&2; return 1; }
 }
 
-provide_programs "$1"
+# An upgrade test runs an application of the previous release on this Python.
+provide_older_python() {
+    PYENV_VERSION=3.12 python3.12 -c 'import ensurepip' 2>/dev/null && return
+    micromamba create --quiet --yes --prefix "$1/python3.12" --channel conda-forge python=3.12 ||
+        { echo "Install Python 3.12, or micromamba to download it." >&2; return 1; }
+    mkdir -p "$1/older-python" && ln -sf "$1/python3.12/bin/python3.12" "$1/older-python/" &&
+        PATH="$1/older-python:$PATH"
+}
+
+provide_programs "$1" && provide_older_python "$1"

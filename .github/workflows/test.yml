@@ -23,6 +23,8 @@ jobs:
           fetch-depth: 0 # the upgrade tests check out the released commits
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.15"
+          python-version: | # the last is the default; an upgrade test needs the first
+            3.12
+            3.15
       - run: sudo apt-get update
       - run: .ci/run ${{ matrix.stages }}

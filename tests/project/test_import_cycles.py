@@ -1,6 +1,6 @@
 """Tests that there are no import cycles, direct or indirect.
 
-Imports under `TYPE_CHECKING`, inside functions and by string count too, so that the modules can
+Lazy imports, and those inside functions or by string, count too, so that the modules can
 always be read in dependency order.
 """
 
@@ -97,7 +97,7 @@ def test_source_has_no_import_cycles() -> None:
         "import shop.till",
         "from shop import till",
         "from shop.till import Till",
-        "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    from shop.till import Till",
+        "lazy from shop.till import Till",
         "def pay():\n    from shop.till import Till",
         "importlib.import_module('shop.till')",
         "import_module(f'{__package__}.till')",
