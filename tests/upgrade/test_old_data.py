@@ -3,6 +3,7 @@
 import lzma
 from collections.abc import Iterator
 from datetime import UTC
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -16,14 +17,18 @@ from broker.core.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
 from broker.core.metadata.machine import MetadataMachine
 from broker.core.shard.machine import format_of
 from broker.core.shard.opening import new_machine
+from broker.core.shard.shard import has_commands
 from broker.server.services import MACHINES
 from broker.services.queues.machine import QueueMachine
+from broker.wire.base import TimeElapsed, UpgradeFinalize
+from broker.wire.commands import Batch
+from broker.wire.features import OLDEST_PEER
 from kombu_transport import schedules
 from tests.end_to_end.storage.disks import open_store, resume
 from tests.support.archives import open_archive
 from tests.support.cluster import Cluster, eventually
 from tests.support.commands import raftmq
-from tests.upgrade.earlier import FOURTH, RELEASES, SECOND, V0_2, V0_3, V0_4, V0_5
+from tests.upgrade.earlier import RELEASES, SECOND, V0_2, V0_3, V0_4, V0_5
 from tests.upgrade.fill import LARGE, YEAR_2100_MS
 from tests.upgrade.rolling import oldest_and_latest
 
@@ -32,12 +37,12 @@ SINCE_0_4 = RELEASES[RELEASES.index(V0_4) :]
 FORMAT_5 = "directory-89b8932e.tar.xz"
 DIRECTORIES = (
     "data-directory.tar.xz",
-    *(f"directory-{each}.tar.xz" for each in (SECOND, FOURTH, V0_2, V0_3)),
+    *(f"directory-{each}.tar.xz" for each in RELEASES[1 : RELEASES.index(V0_4)]),
     FORMAT_5,
     *(f"directory-{each}.tar.xz" for each in SINCE_0_4),
 )
 BACKUPS = tuple(f"backup-{each}.xz" for each in (SECOND, *RELEASES[3:]))
-WITH_TASK_FEATURES = (*DIRECTORIES[3:], *BACKUPS[2:])
+WITH_TASK_FEATURES = (*DIRECTORIES[4:], *BACKUPS[2:])
 CHECKPOINT_FORMATS = {V0_2: 3, V0_3: 4, FORMAT_5: 5, V0_4: 6, V0_5: 7}
 
 pytestmark = pytest.mark.slow
@@ -112,9 +117,6 @@ def test_archived_backup_is_restored_paused(name: str, tmp_path: Path) -> None:
     words = cluster.arguments(cluster.nodes[0])
     restore = ("restore", unpacked(name, tmp_path), *words[words.index("node") + 1 :])
     done = raftmq(*restore, cwd=tmp_path, RAFTMQ_HOLD_UPGRADES="true")
-    if not any(release in name for release in SINCE_0_4):  # the pause needs the level of 0.4.0
-        assert done.returncode == 2 and "remove --hold-upgrades" in done.stderr
-        done = raftmq(*restore, cwd=tmp_path)
     assert "plain" in done.stdout
     with cluster:
         cluster.wait_ready()
@@ -126,6 +128,26 @@ def test_archived_backup_is_restored_paused(name: str, tmp_path: Path) -> None:
                 b"1",
                 b"0",
             ]
+
+
+@pytest.mark.parametrize("name", oldest_and_latest(DIRECTORIES[:-1]))
+def test_level_rises_before_any_new_command(name, tmp_path):
+    """Nothing else keeps a node from using features that the old level lacks."""
+    cluster = cluster_from(name, tmp_path)
+    (node,) = cluster.nodes
+    with open_store(node.data_dir) as store:
+        ends = [store.group(number).last_index() for number in store.groups]
+    with cluster:
+        cluster.wait_ready()
+        with Client(cluster.url) as client:
+            client.revoke_tasks(["unknown"])  # a write to each shard
+        cluster.kill(node)
+    with open_store(node.data_dir) as store:
+        for number, end in enumerate(ends):
+            entries = map(store.group(number).entry, count(end + 1))
+            commands = Batch(next(filter(has_commands, entries)).data).commands()
+            first = next(each for each in commands if type(each) is not TimeElapsed)
+            assert type(first) is UpgradeFinalize and first.features >= OLDEST_PEER
 
 
 @pytest.mark.smoke
@@ -185,7 +207,7 @@ def test_archive_contains_newest_checkpoint_format_of_its_release(name, tmp_path
 
 
 @pytest.mark.parametrize(
-    "name", [*oldest_and_latest(DIRECTORIES[3:]), *oldest_and_latest(BACKUPS[2:])]
+    "name", [*oldest_and_latest(DIRECTORIES[4:]), *oldest_and_latest(BACKUPS[2:])]
 )
 def test_history_pauses_schedules_keys_and_unique_tasks_are_preserved(name, tmp_path):
     with cluster_from(name, tmp_path) as cluster:

@@ -54,7 +54,7 @@ class MemoryShard:
 
     def __post_init__(self) -> None:
         self.machine.features = NEWEST  # it has no replicas or log that could disagree
-        self.rate_clock = RateClock(self.machine, is_replicated=False)
+        self.rate_clock = RateClock(self.machine)
 
     def record_time(self, now_ms: int, steady_ms: int) -> None:
         """Put `TimeElapsed` ahead of the waiting commands if the shard's time is stopped."""

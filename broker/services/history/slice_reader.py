@@ -44,10 +44,9 @@ class SliceReader:
             shard: The shard to read.
             question: The query.
             now_ms: The cluster's Unix time.
-            rollups: The shard's rollups. None if a node of an earlier release may serve the next
-                step, because it can resume only at the start of a page.
+            rollups: The shard's rollups. None unless this node is its leader.
         """
-        self._shard, self._question, self._resumes_anywhere = shard, question, rollups is not None
+        self._shard, self._question = shard, question
         self._rollups = {
             tier.length_ms: pages
             for tier, pages in (rollups.pages.items() if rollups and question.merge_ms else ())
@@ -118,7 +117,7 @@ class SliceReader:
         while first and closed[first - 1][0] >= since_ms:
             first -= 1
             size += len(closed[first][1].get(vhost, b""))
-            if size >= PAGE_BYTES and self._resumes_anywhere:
+            if size >= PAGE_BYTES:
                 break
         if first == end:
             return False

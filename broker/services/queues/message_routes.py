@@ -25,10 +25,7 @@ _TaskOperation = p.FindTasks | p.RevokeTasks | p.DismissTasks
 MessageOperation = SelectionOperation | p.Browse | _TaskOperation
 
 KEYS_PER_QUESTION: Final = 4
-"""Maximum number of task keys in one query to a shard.
-
-The limit is low because nodes up to 0.3.0 scan all their messages for each key.
-"""
+"""Maximum number of task keys in one query to a shard, which answers it in a single step."""
 TASK_ID_MAX: Final = KEPT_BYTES_MAX
 """Maximum length of a task id in a search.
 

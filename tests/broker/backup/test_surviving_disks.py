@@ -59,7 +59,7 @@ def test_salvage_from_checkpoint_keeps_only_unconsumed_messages(tmp_path: Path) 
     for body in bodies:
         ann.ask(p.Publish(ann.next(), "", "q", False, 0, None, body))
     for _ in bodies[:30]:
-        ann.ask(p.Get(ann.next(), "q"))
+        ann.ask(p.FetchMessage(ann.next(), "q"))
         message = ann.heard[-1]
         assert isinstance(message, p.Fetched)
         ann.ask(p.SettleMessages(ann.next(), message.shard, message.queue, 0, (message.id,)))

@@ -8,7 +8,6 @@ from broker.core.metadata.machine import MetadataMachine
 from broker.core.shard.opening import new_machine
 from broker.errors import Code
 from broker.server.services import MACHINES
-from broker.wire.features import Release
 from broker.wire.mutes import MUTES, MUTES_MAX, MUTES_PER_VHOST_MAX, MuteSet, MuteTarget
 from tests.broker.services.queues.clusters import BrowsingCluster
 
@@ -49,11 +48,6 @@ def test_invalid_mutes_are_rejected():
     }.items():
         assert reason in cluster.ask(p.MuteWarning, *arguments).text
     assert not cluster.ask(p.Inspect, MUTES)
-
-
-def test_mute_is_rejected_until_all_nodes_are_upgraded():
-    cluster = BrowsingCluster(older={"n3": Release.V0_2})
-    assert cluster.ask(p.MuteWarning, FAIL, 1000).code == Code.PRECONDITION_FAILED
 
 
 @pytest.mark.parametrize(("vhosts", "limit"), [(1, MUTES_PER_VHOST_MAX), (20, MUTES_MAX)])

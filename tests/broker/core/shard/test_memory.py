@@ -152,7 +152,9 @@ def declared(three_nodes: ThreeNodes, **arguments: object) -> None:
 
 def found(three_nodes: ThreeNodes, name: str) -> list[p.Content]:
     told = three_nodes.send(p.Consume(50, 1, name, 100))
-    return [p.decode_content(answer.payload) for answer in told if isinstance(answer, p.Delivery)]
+    return [
+        p.decode_content(answer.payload) for answer in told if isinstance(answer, p.MessageDelivery)
+    ]
 
 
 def publish(three_nodes: ThreeNodes, name: str, count: int) -> None:

@@ -9,7 +9,6 @@ from broker import protocol as p
 from broker.core.shard.shard import Shard, has_commands
 from broker.health import run_health_checks
 from broker.wire.commands import Batch, Outcome, TimeElapsed
-from broker.wire.features import Release
 from broker.wire.keys import KeysView
 from broker.wire.status import timestamp_text
 from tests.broker.three_nodes import NODES, ThreeNodes, hello
@@ -60,7 +59,7 @@ class Worker(ThreeNodes):
     def _acknowledge(self) -> None:
         told, self.told = self.told, []
         for each in told:
-            if isinstance(each, p.Delivery):
+            if isinstance(each, p.MessageDelivery):
                 self.starts.append(self.now_ms)
                 self.do(p.SettleMessages, each.shard, each.queue, int(Outcome.ACK), (each.id,))
 
@@ -215,12 +214,3 @@ def test_slightly_late_clock_logs_no_elapsed_time() -> None:
     worker.work(3)
     assert len(worker.starts) == 6
     assert not elapsed_commands(worker.leader_replica(SHARD)) and not worker.warnings()
-
-
-def test_unfinished_upgrade_logs_no_elapsed_time_and_warns_about_rates() -> None:
-    worker = Worker({"x-rate": "2/s"}, older={"n3": Release.V0_3})
-    worker.stop_time()
-    worker.publish(3)
-    worker.work(1)
-    assert not elapsed_commands(worker.leader_replica(SHARD))
-    assert any(each.endswith("as are rate limits and holds.") for each in worker.warnings())

@@ -14,7 +14,6 @@ from broker.services.cache.sharers import Sharer
 from broker.services.cache.totals import CacheTotals, totals
 from broker.services.cache.views import SHOWN_MAX
 from broker.wire.cache import CachedView, CacheView, DirectoryView, KeyState
-from broker.wire.features import Release
 from tests.broker.services.cache.cache_cluster import (
     TICK_MS,
     TTL_MS,
@@ -181,10 +180,3 @@ def test_key_list_is_limited_to_cache_and_prefix() -> None:
     assert ann.ask(p.ListCached(ann.next(), "c", "a", "a1"))[0] == ["a2"]
     assert ann.ask(p.ListCached(ann.next(), "c", "", "x" * 600)) is None
     assert ann.last_rejection()[0] == Code.INVALID_ARGUMENT
-
-
-def test_key_list_is_rejected_while_a_node_is_too_old(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.core.cluster.peers.NEWEST", Release.V0_2)
-    _, ann, _ = two()
-    assert ann.ask(p.ListCached(ann.next(), "c")) is None
-    assert ann.last_rejection()[0] == Code.PRECONDITION_FAILED

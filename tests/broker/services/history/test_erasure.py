@@ -5,13 +5,11 @@ import random
 import pytest
 
 from broker import protocol as p
-from broker.core.shard.machine import format_of
 from broker.errors import Code, Refused
 from broker.services.history import blocks, erasure, maintenance
 from broker.services.history.eraser import Eraser
 from broker.wire import commands as c
 from broker.wire.erasure import Source
-from broker.wire.features import Release
 from broker.wire.task_ends import EndState, KeptMessage
 from broker.wire.tasks import COARSE_MS, DAY_MS, FINE_MS
 from tests.broker.backup.support import restore_cluster, take_backup
@@ -50,13 +48,12 @@ def has_ann(cluster) -> bool:
 
 
 def test_erased_runs_leave_no_trace_and_counts_are_kept():
-    cluster = TaskCluster(older={"n3": Release.V0_2})
+    cluster = TaskCluster()
     began_ms, worker = cluster.unix_ms, cluster.worker()
     others = fill(cluster, worker)
     machine = cluster.machine()
     assert machine.history.ids and machine.history.rows and has_ann(cluster)
     assert machine.numbers.fine.pages and machine.numbers.coarse.pages
-    assert format_of(cluster.leader_replica(1).machine.snapshot()) == 1
 
     erase(cluster, worker, text=ANN)
     assert not has_ann(cluster)
@@ -67,7 +64,6 @@ def test_erased_runs_leave_no_trace_and_counts_are_kept():
     counted = {each.task: each for each in worker.tasks.numbers(began_ms, step_ms=COARSE_MS).tasks}
     assert (counted["shop.pay"].runs, counted["shop.pay"].last_failure.message) == (96, "")
     assert counted["shop.pack"].last_failure.message == "no stock"
-    assert format_of(cluster.leader_replica(1).machine.snapshot()) == 3
     assert_replicas_agree(cluster)
 
 

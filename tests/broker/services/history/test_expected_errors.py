@@ -5,8 +5,7 @@ import pytest
 from broker.health.task_checks import failing_share
 from broker.services.history.shard_status import snapshot_status
 from broker.wire.expected_errors import encode_report
-from broker.wire.features import Release
-from broker.wire.task_ends import EndState, encode_end
+from broker.wire.task_ends import EndState
 from broker.wire.tasks import TaskFilter
 from tests.broker.services.history.task_cluster import TaskCluster, end
 
@@ -26,10 +25,3 @@ def test_expected_errors_count_as_healthy_runs(expected, failed, share):
     assert sum(each.count for each in worker.tasks.failures()) == failed
     (cause,) = worker.tasks.failures(TaskFilter(states=(EndState.EXPECTED,)))
     assert (cause.error, cause.count) == ("SoldOut", expected)
-
-
-@pytest.mark.parametrize("encode", [encode_report, encode_end])
-def test_expected_error_is_logged_as_failure_beside_older_node(encode):
-    worker = TaskCluster(older={"n3": Release.V0_2}).worker()
-    worker.run([encode(SOLD_OUT)])
-    assert [run.state for run in worker.tasks.runs()] == ["failure"]

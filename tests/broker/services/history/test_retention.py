@@ -21,14 +21,15 @@ from broker.services.history import (
     service,
 )
 from broker.services.history.machine import TaskMachine
+from broker.services.history.maintenance import trim
 from broker.services.history.summaries import block_of
-from broker.wire.features import Release
 from broker.wire.task_ends import FAILED, FINAL_STATES, EndState, RunReport
 from broker.wire.tasks import DAY_MS, HistoryGap, TaskFilter
 from tests.broker.backup.support import restore_cluster, take_backup
 from tests.broker.services.history.erasing import erase, live_data, start_erasure
 from tests.broker.services.history.support import assert_replicas_agree, ids
 from tests.broker.services.history.task_cluster import HOUR_MS, TaskCluster
+from tests.broker.three_nodes import write_older_logs
 
 LIMIT = 25_000
 """The size limit, which holds about 300 runs."""
@@ -250,8 +251,12 @@ def test_size_limit_holds_while_a_shard_cannot_list_its_failures(monkeypatch) ->
 
 
 @pytest.mark.slow
-def test_history_is_thinned_only_after_every_node_is_upgraded(monkeypatch) -> None:
-    site = Site(monkeypatch, older={"n3": Release.V0_3})
+def test_history_that_an_earlier_release_has_trimmed_reports_its_start(monkeypatch, request):
+    request.addfinalizer((earlier := pytest.MonkeyPatch()).undo)
+    write_older_logs(earlier)
+    earlier.setattr("broker.services.history.retention.Thinner.has_work", False)
+    earlier.setattr("broker.services.history.service.trim", lambda c, **_: trim(c, is_overdue=True))
+    site = Site(monkeypatch)
     cluster = site.cluster
     site.run(site.end("quiet", EndState.FAILURE), shard=2)
     site.run(site.end("old", EndState.FAILURE), site.end("quiet"))
@@ -261,7 +266,7 @@ def test_history_is_thinned_only_after_every_node_is_upgraded(monkeypatch) -> No
     assert site.states("old") == [] and (kept.checked, kept.deleted_ms) == (0, 0)
     assert site.worker.tasks.size().failures_since_ms is None
 
-    cluster.older.clear()
+    earlier.undo()
     cluster.run_until(lambda: site.worker.tasks.size().failures_since_ms is not None)
     site.flood()
     (quiet,) = site.worker.tasks.runs(TaskFilter(task_id="quiet"))

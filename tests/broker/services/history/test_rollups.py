@@ -13,7 +13,6 @@ from broker.actions.tasks.task_list import run_totals
 from broker.client.tasks import stats
 from broker.services.history import maintenance, rollups, service, slice_reader
 from broker.services.history.machine import TaskMachine
-from broker.wire.features import Release
 from broker.wire.task_counts import TaskCounts, pack_page, unpack_page
 from broker.wire.task_ends import FAILED, STATE_NAMES, EndState, TaskEnd
 from broker.wire.tasks import COARSE_MS, DAY_MS, FINE_MS
@@ -182,17 +181,6 @@ def test_erased_error_is_removed_from_rollups() -> None:
     assert not has_ann()
     found = worker.tasks.numbers(began_ms, step_ms=2 * HOUR_MS, task="pay")
     assert [(each.failed, each.last_failure.message) for each in found.tasks] == [(1, "")]
-
-
-def test_steps_resume_only_at_pages_while_an_earlier_release_runs(monkeypatch) -> None:
-    monkeypatch.setattr(slice_reader, "PAGES_MAX", 1)
-    cluster = new_cluster(older={"n3": Release.V0_3})
-    tasks, coarse = cluster.worker().tasks, cluster.machine().numbers.coarse
-    fill(cluster, 30)
-    cluster.run_until(lambda: len(coarse.pages) >= 2)
-    build(cluster)
-    cursors = {found.next[0] for found in tasks._read_merged(COARSE_MS, 0) if found.next}
-    assert cursors == {coarse.closed[0][0], *(page.first_ms for page in coarse.pages)}
 
 
 def test_aggregation_lets_other_threads_run(monkeypatch) -> None:

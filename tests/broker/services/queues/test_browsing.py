@@ -131,7 +131,7 @@ def test_in_flight_message_shows_its_consumer() -> None:
     shop = BrowsingCluster()
     shop.publish()
     told = shop.send(p.Consume(900, 7, "q", 1))
-    (delivery,) = [answer for answer in told if isinstance(answer, p.Delivery)]
+    (delivery,) = [answer for answer in told if isinstance(answer, p.MessageDelivery)]
     assert shop.all() == []
     held = shop.one(state="checked_out")
     assert (held.id, held.deliveries, held.token) == (delivery.id, 1, delivery.token)
@@ -150,7 +150,7 @@ def test_parked_message_shows_reason_and_can_be_requeued() -> None:
     shop = BrowsingCluster()
     shop.ask(p.DeclareQueue, "limited", arguments={"x-delivery-limit": 0})
     shop.publish(queue="limited")
-    fetched = shop.ask(p.Get, "limited")
+    fetched = shop.ask(p.FetchMessage, "limited")
     shop.ask(p.SettleMessages, fetched.shard, fetched.queue, int(Outcome.REQUEUE), (fetched.id,))
     dead = shop.one(queue="limited", state="parked")
     assert (dead.state, dead.reason, dead.deliveries) == ("parked", "delivery_limit", 1)
@@ -179,7 +179,7 @@ def test_messages_selected_by_id_are_shown_in_any_state() -> None:
     shop.publish(payload(body=b"ready"), priority=5)
     shop.publish(payload(body=b"scheduled"), not_before_ms=shop.now_ms + 60_000, ttl_ms=5000)
     shop.publish(payload(body=b"taken"), priority=9)
-    shop.ask(p.Get, "q")
+    shop.ask(p.FetchMessage, "q")
     ids = [shop.one(state=state).id for state in ("ready", "scheduled", "checked_out")]
     page = shop.page(ids=(*ids, 0, 1, 1 << 63), state="parked")
     assert [(m.body, m.state) for m in page.messages] == [
@@ -341,7 +341,7 @@ def test_tasks_are_found_and_revoked_across_shards() -> None:
         shop.ask(p.DeclareQueue, name)
         shop.publish(payload(id=name), queue=name, key=p.task_key(name))
     shop.publish(payload(id="later"), key=p.task_key("later"), not_before_ms=shop.now_ms + 99_000)
-    held = shop.ask(p.Get, names[0])
+    held = shop.ask(p.FetchMessage, names[0])
     found = shop.ask(p.FindTasks, (*names, "later", "missing"))
     assert sorted((task, queue, state) for task, queue, _, state in found) == sorted(
         [
@@ -428,7 +428,7 @@ def test_queue_status_reports_counts_age_and_rates() -> None:
     for _ in range(3):
         shop.publish()
     shop.publish(not_before_ms=shop.now_ms + 99_000)
-    fetched = shop.ask(p.Get, "q")
+    fetched = shop.ask(p.FetchMessage, "q")
     shop.run(110)  # just over five seconds
     (queue,) = shop.ask(p.Inspect, "queues")
     assert (queue["ready"], queue["scheduled"], queue["checked_out"]) == (3, 1, 1)

@@ -175,12 +175,8 @@ def test_finalizations_and_ready_tasks_do_not_starve_each_other() -> None:
     )
 
 
-@pytest.mark.parametrize(
-    ("older", "ahead"),
-    [({}, [Ending.WITHDRAWN] * OVERTAKING_MAX), ({"n3": Release.V0_4}, [Ending.REVOKED] * 150)],
-)
-def test_revoked_members_share_allowance_once_all_nodes_are_upgraded(older, ahead) -> None:
-    shop = RemovalCluster(older=older)
+def test_revoked_members_share_allowance() -> None:
+    shop = RemovalCluster()
     shop.leave(shop.consumer())
     shop.send(*(ids := [str(number) for number in range(150)]), group="g")
     shop.send("new")
@@ -188,7 +184,7 @@ def test_revoked_members_share_allowance_once_all_nodes_are_upgraded(older, ahea
     shop.cluster.run(6)
     worker = shop.consumer(window=200)
     endings = [ending for _ in range(3) for _, ending, _ in shop.got(worker)]
-    assert endings[: endings.index(0)] == ahead
+    assert endings[: endings.index(0)] == [Ending.WITHDRAWN] * OVERTAKING_MAX
     assert len(endings) == 151 and shop.bodies() == 0
 
 

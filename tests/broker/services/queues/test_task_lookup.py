@@ -6,8 +6,8 @@ from broker import protocol as p
 from broker.services.queues import state_view, task_keys, views
 from broker.services.queues.machine import QueueMachine
 from broker.wire.commands import Outcome
-from broker.wire.features import Release
 from tests.broker.services.queues.clusters import BrowsingCluster, RemovalCluster, payload
+from tests.broker.three_nodes import write_older_logs
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def test_lookup_among_many_queues_examines_only_those_of_message(
     for name in ("7", "8"):
         shop.ask(p.BindQueue, name, "both", "")
     shop.ask(p.Publish, "both", "", True, 0, {"key": p.task_key("twice")}, payload(id="twice"))
-    done = shop.ask(p.Get, "9")
+    done = shop.ask(p.FetchMessage, "9")
     shop.ask(p.SettleMessages, done.shard, done.queue, int(Outcome.ACK), (done.id,))
     examined, describe = [], state_view.describe_message
     monkeypatch.setattr(
@@ -76,7 +76,8 @@ def test_lookup_among_many_queues_examines_only_those_of_message(
 def test_lookup_among_many_queues_finds_revoked_member_of_deleted_queue(
     monkeypatch: pytest.MonkeyPatch, state: str
 ) -> None:
-    shop = RemovalCluster(older={"n3": Release.V0_4})
+    write_older_logs(monkeypatch)
+    shop = RemovalCluster()
     shop.leave(shop.consumer())
     shop.send("a", group="g")
     shop.ask(p.RevokeTasks, (p.task_key("a"),))

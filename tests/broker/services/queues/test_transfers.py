@@ -83,11 +83,11 @@ class TransferCluster:
             self.send(p.Publish, "", name, True, 0, dict(options) or None, payload)
         return set(bodies)
 
-    def take(self, name: str, count: int = COUNT) -> list[p.Delivery]:
+    def take(self, name: str, count: int = COUNT) -> list[p.MessageDelivery]:
         told = self.send(p.Consume, self.seq, name, count)
-        return [answer for answer in told if isinstance(answer, p.Delivery)]
+        return [answer for answer in told if isinstance(answer, p.MessageDelivery)]
 
-    def settle(self, deliveries: list[p.Delivery], outcome: Outcome) -> None:
+    def settle(self, deliveries: list[p.MessageDelivery], outcome: Outcome) -> None:
         one = deliveries[0]
         ids = tuple(delivery.id for delivery in deliveries)
         self.send(p.SettleMessages, one.shard, one.queue, int(outcome), ids)
@@ -481,7 +481,7 @@ def test_dead_letter_rerouted_to_local_memory_queue_arrives_immediately() -> Non
     )
     told: list[p.AnyAnswer] = []
     it.three_nodes.on_client = lambda node, identity, answers: told.extend(answers)
-    it.three_nodes.send_as(SOURCE, b"other", p.Get(3, "own"))
+    it.three_nodes.send_as(SOURCE, b"other", p.FetchMessage(3, "own"))
     it.three_nodes.run(2)
     assert [type(answer) for answer in told if isinstance(answer, p.Fetched)] == [p.Fetched]
 
@@ -581,7 +581,7 @@ def test_retry_cycle_continues_while_consumer_rejects() -> None:
         it.three_nodes.told = []
         it.settle(deliveries, Outcome.DROP)
         it.three_nodes.run(6)
-        deliveries = [a for a in it.three_nodes.told if isinstance(a, p.Delivery)]
+        deliveries = [a for a in it.three_nodes.told if isinstance(a, p.MessageDelivery)]
         (delivery,) = deliveries
         deaths = p.decode_content(delivery.payload).headers["x-death"]
         assert [(d["queue"], d["count"]) for d in deaths] == [(retry, turn), (work, turn)]

@@ -7,6 +7,7 @@ from broker.services.queues.machine import QueueMachine
 from broker.services.queues.state_view import QueueStateView
 from broker.wire import commands as c
 from broker.wire import effects as e
+from broker.wire.base import UpgradeFinalize
 from broker.wire.commands import Outcome, command_id
 from broker.wire.features import NEWEST
 from broker.wire.queues import AWAITED, Ending
@@ -32,7 +33,7 @@ class UniqueShard:
         self.out: list[e.Deliver] = []
         self.effects: list[Any] = []  #: of the latest entry
         self.apply(
-            c.FeaturesReach(int(level)),
+            UpgradeFinalize(int(level)),
             c.EndsBegin(),
             c.QueueCreate(QUEUE, 0, None, QueueSettings(**settings)),
         )

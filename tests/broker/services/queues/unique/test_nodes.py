@@ -6,7 +6,6 @@ import pytest
 
 from broker import protocol as p
 from broker.errors import Code
-from broker.wire.features import Release
 from broker.wire.unique import AT_LATEST, CALLED_AT, DELAY_MS_MAX, QUIET, UNIQUE, UNIQUE_LOGGED
 from tests.broker.services.queues.fairness.key_cluster import TaskQueue
 from tests.broker.three_nodes import hello
@@ -46,14 +45,6 @@ def test_calls_of_different_tenants_merge_only_on_request(header, id, runs) -> N
     for tenant in ("north", 7, None, "north", "7", ""):
         queue.send_task(headers={UNIQUE: id, header: tenant})
     assert queue.fetch_all() == runs
-
-
-def test_tenants_and_etas_apply_once_all_nodes_are_upgraded(monkeypatch) -> None:
-    monkeypatch.setattr("broker.core.cluster.peers.NEWEST", Release.V0_2)
-    queue = TaskQueue()
-    queue.send_task(headers={UNIQUE: "a", "x-key": "north"}, not_before_ms=queue.now_ms + 10**6)
-    queue.send_task(headers={UNIQUE: "a", "x-key": "south"})
-    assert (queue.fetch_all(), queue.messages("scheduled")) == (1, [])
 
 
 def test_dead_letters_stay_apart_in_queue_without_workers() -> None:
