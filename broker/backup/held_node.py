@@ -74,7 +74,7 @@ async def serve_recovery(config: Config) -> None:
     ):
         ending.callback(stopped.set)
         while Marker.RECOVERY.is_in(path) and not node.is_committed():
-            with suppress(asyncio.TimeoutError):
+            with suppress(TimeoutError):
                 request, send = await asyncio.wait_for(inbox.get(), CHECK_S)
                 send(await loop.run_in_executor(thread, node.respond, request))
             is_busy = not inbox.empty()

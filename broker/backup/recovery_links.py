@@ -92,7 +92,7 @@ class RecoveryLinks:
                         self._links[node].send(encode_recovery(request))
                 repeat_at = time.monotonic() + REPEAT_S
             self._received.clear()
-            with suppress(asyncio.TimeoutError):
+            with suppress(TimeoutError):
                 await asyncio.wait_for(self._received.wait(), REPEAT_S)
 
     def _receive(self, node: str, frame: bytes) -> None:

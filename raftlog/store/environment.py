@@ -11,7 +11,6 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
 lazy import fcntl  # Windows lacks it, and backups must work there
 
 import lmdb
@@ -44,11 +43,8 @@ DATABASES_MAX = 8
 FULL_BELOW_BYTES = 1 << 20
 """Free space below which a failed write is attributed to a full disk."""
 
-_ENGINE: Any = {"lib_version": 0} if hasattr(lmdb.Environment, "lib_version") else {}
-"""Options that force the LMDB 0.9 data format, regardless of environment variables.
-
-meta.py can parse only this format, and older versions of the `lmdb` package support no other.
-"""
+_LIB_VERSION = 0
+"""Forces the LMDB 0.9 data format, which meta.py parses, regardless of environment variables."""
 
 OFFLINE_SPARE_BYTES = 64 << 20
 """Maximum growth of the data file during an offline repair or compaction."""
@@ -130,7 +126,7 @@ def open_environment(path: Path, map_bytes: int) -> lmdb.Environment:
             map_async=False,
             writemap=False,
             mode=FILE_MODE,
-            **_ENGINE,
+            lib_version=_LIB_VERSION,
         ),
     )
 
@@ -149,7 +145,7 @@ def open_readonly(path: Path) -> lmdb.Environment:
             readonly=True,
             lock=False,
             create=False,
-            **_ENGINE,
+            lib_version=_LIB_VERSION,
         ),
     )
 

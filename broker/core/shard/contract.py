@@ -204,7 +204,7 @@ class MachineState(msgspec.Struct, frozen=True, array_like=True):
     results: msgspec.Raw = _NOTHING
     transfers: list[Transfer] = []
     next_transfer: int = 1
-    keys: bytes = b""  # not a memoryview, which msgspec 0.19 decodes with a wrong length
+    keys: bytes = b""
     entry_times: bytes = b""
     locks: msgspec.Raw = _NOTHING
     cache: msgspec.Raw = _NOTHING

@@ -87,9 +87,6 @@ def test_lmdb_format_ignores_environment_default(tmp_path: Path) -> None:
     start(path)  # rejects any other format
 
 
-@pytest.mark.skipif(
-    not hasattr(lmdb.Environment, "lib_version"), reason="this lmdb supports only one format"
-)
 def test_other_lmdb_format_is_rejected_with_explanation(tmp_path: Path) -> None:
     with lmdb.open(str(tmp_path / "other"), max_dbs=8, lib_version=1) as env:
         env.open_db(b"meta")
