@@ -1,7 +1,6 @@
 """Adapts the Markdown pages to Sphinx: adds navigation and pages for linked files."""
 
 import os
-import posixpath
 import re
 from functools import partial
 from pathlib import Path
