@@ -97,7 +97,7 @@ class SearchHistory(ClientOperation, frozen=True, tag=100):
     limit: int = 100
     tracebacks: bool = False
     messages: bool = False  #: if false, the payload of each `KeptMessage` is empty
-    knows_expected: bool = False  #: if false, `EndState.EXPECTED` is returned as `FAILURE`
+    knows_expected: bool = False  #: ignored, but nodes of 0.5.0 need it to be true
 
 
 class FoundTasks(msgspec.Struct, frozen=True, array_like=True):
