@@ -10,7 +10,7 @@ import pytest
 from celery import Celery
 
 from broker.backup.file_format import Backup
-from broker.backup.restored_state import rebuild_cluster
+from broker.backup.restored_state import rebuild_cluster, replay_shard
 from broker.client import Client, TaskFilter
 from broker.config import Config
 from broker.core.cluster.backup import BodiesPart, CheckpointPart, EntriesPart
@@ -197,7 +197,8 @@ def test_archive_contains_newest_checkpoint_format_of_its_release(name, tmp_path
     (newest,) = (number for commit, number in CHECKPOINT_FORMATS.items() if commit in name)
     if name in BACKUPS:  # a restore raises the feature level, and with it the format
         with Backup(unpacked(name, tmp_path)) as backup:
-            assert newest in {format_of(each.state) for each in rebuild_cluster(backup).shards[1:]}
+            replays = [replay_shard(backup, backup.end, end, "") for end in backup.end.shards]
+        assert newest in {format_of(each.machine.snapshot()) for each in replays}
         return
     with open_store(cluster_from(name, tmp_path).nodes[0].data_dir) as store:
         groups = [store.group(shard) for shard in (1, 2)]
