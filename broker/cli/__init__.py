@@ -8,8 +8,6 @@ Settings are taken from these sources, in order of precedence: the command line,
 variables that start with RAFTMQ_, a `.env` file in the working directory, and the defaults.
 """
 
-from broker.cli.environment import ENV_FILE, load_env_file
 from broker.cli.root import cli, main
-from broker.cli.settings.names import PREFIX as ENV_PREFIX
 
-__all__ = ["ENV_FILE", "ENV_PREFIX", "cli", "load_env_file", "main"]
+__all__ = ["cli", "main"]

@@ -5,7 +5,7 @@ the action and prints the report as text or JSON. With --dry-run, it only prints
 Read-only actions never prompt, and support --watch.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from types import UnionType
 from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
@@ -50,14 +50,14 @@ COMPLETIONS: Final = {
 """Shell completion functions, keyed by (command group, argument name)."""
 
 
-def add_actions(group: click.Group) -> None:
-    """Add a command for each action that belongs to the group.
+def add_actions(group: click.Group, only_http: Collection[str] = ()) -> None:
+    """Add a command for each action that belongs to the group, except the verbs in `only_http`.
 
     If the group already has a handwritten command of the same name, that command is kept.
     """
     for action in actions_of(group.name or ""):
         verb = action.command.split()[1]
-        if verb not in group.commands:
+        if verb not in group.commands and verb not in only_http:
             group.add_command(_command(action, verb), verb)
 
 

@@ -63,7 +63,7 @@ errbacks_option = click.option(
 )
 
 
-class _State(click.Choice):  # type: ignore[type-arg]  # not generic in click 8.1
+class _State(click.Choice[str]):
     """A message state, given by its protocol name or by one of `STATE_ALIASES`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:

@@ -5,8 +5,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from broker.actions.tasks.list_schedules import ListOverdue, ListScheduleWarnings, overdue_warnings
-from broker.actions.tasks.schedule.views import OverdueView
+from broker.actions.tasks.list_schedules import ListScheduleWarnings
 from broker.cli.addresses import NodeSearch
 from broker.cli.http_client import error_text
 from broker.cli.node_requests import RESPONSE_TIMEOUT_S
@@ -35,19 +34,12 @@ def gather_warnings(
     asked = ([vhost] if own is None else []) + [each for each in vhosts if each != vhost]
     for each in asked if status.ready else ():
         search, query = NodeSearch([url]), urlencode({"vhost": each})
-        code, answer = _get(search, f"{ListScheduleWarnings.path}?{query}")
-        if is_older_node := code == HTTPStatus.NOT_FOUND:
-            code, answer = _get(search := NodeSearch([url]), f"{ListOverdue.path}?{query}")
-        if code == HTTPStatus.OK and is_older_node:
-            warnings += overdue_warnings(each, msgspec.json.decode(answer, type=list[OverdueView]))
-        elif code == HTTPStatus.OK:
+        path = f"{ListScheduleWarnings.path}?{query}"
+        code, answer = next(search.responses(path, RESPONSE_TIMEOUT_S), (0, b""))
+        if code == HTTPStatus.OK:
             warnings += msgspec.json.decode(answer, type=list[ScheduleWarning])
-        elif code not in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN):  # no schedules, or no role
+        elif code != HTTPStatus.FORBIDDEN:
             why = error_text(code, answer) if code else search.fault
             warnings.append(unchecked_warning("/", why))
             break  # the others would each wait for the same error
     return (own or []) + warnings
-
-
-def _get(search: NodeSearch, path: str) -> tuple[int, bytes]:
-    return next(search.responses(path, RESPONSE_TIMEOUT_S), (0, b""))

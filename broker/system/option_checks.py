@@ -1,8 +1,8 @@
 """Rejects command-line input that click would silently drop.
 
 click keeps only the last value of a repeated option, and most commands treat an empty value like a
-missing one, so `--task "$UNSET"` would select every task. Every command of `raftmq` and of
-`celery raftmq` applies these checks before click parses its arguments.
+missing one, so `--task "$UNSET"` would select every task. Every `raftmq` command
+applies these checks before click parses its arguments.
 """
 
 from collections.abc import Mapping, Sequence
@@ -26,7 +26,6 @@ EMPTY_PARAMETERS: Final = frozenset(
         ("policy set", "pattern"),
         ("publish", "body"),
         ("publish", "key"),
-        ("task history", "after"),
         ("task list", "after"),
     }
 )

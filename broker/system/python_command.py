@@ -14,8 +14,8 @@ _BOOTSTRAP = (
 def python_command(module: str, *arguments: str) -> list[str]:
     """Return the equivalent of `python -m MODULE ARGUMENTS` that ignores the working directory.
 
-    With `-m`, a module named `broker` in the working directory would shadow this package. Python
-    3.10 has no `-P` option to prevent that.
+    With `-m`, a module named `broker` in the working directory would shadow this package. With
+    `-P`, the package would be found only if it is installed.
     """
     root = str(Path(__file__).parents[2])
     # runpy warns if a package has already imported the module, which is harmless here.

@@ -497,13 +497,13 @@ def test_kubernetes_manifest_settings_pass_check(tmp_path: Path, run: Run) -> No
         assert done.setting("node-id")[0] == f"raftmq-{number}"
 
 
-def test_renamed_settings_accept_old_names(check: Run) -> None:
-    done = check("--near-uses-min", 3, "--near-uses-max", 30, "--patience-ms", 4)
-    assert done.setting("move-client-uses-min")[0] == "3"
-    assert done.setting("move-client-uses-max")[0] == "30"
-    assert done.setting("batch-delay-ms")[0] == "4"
-    old = check(RAFTMQ_PATIENCE_MS="7")
-    assert old.setting("batch-delay-ms") == ("7", "environment, RAFTMQ_PATIENCE_MS")
+@pytest.mark.parametrize("name", ["PATIENCE_MS", "NEAR_USES_MIN", "NEAR_USES_MAX", "ZZZ"])
+def test_node_reports_unknown_setting(tmp_path: Path, check: Run, name: str) -> None:
+    warning = f"RAFTMQ_{name} is not a setting and is ignored"
+    assert warning in check(**{f"RAFTMQ_{name}": "7"}).err
+    (tmp_path / ".env").write_text(f"RAFTMQ_{name}=7\n")
+    assert f".env line 1: {warning}" in check().err
+    assert check(option(name.lower()), 7).code == 2
 
 
 def test_single_node_needs_no_node_list(run: Run) -> None:

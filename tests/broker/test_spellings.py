@@ -62,7 +62,7 @@ def test_ambiguous_milliseconds_are_rejected(parse: Callable[[str], float], text
 
 @pytest.mark.parametrize(("text", "expected_s"), [("5", 5), ("5s", 5), ("2min", 120)])
 def test_watch_interval_is_not_taken_as_search_term(text: str, expected_s: int) -> None:
-    context = cli.commands["task"].commands["history"].make_context("history", ["--watch", text])
+    context = cli.commands["task"].commands["list"].make_context("list", ["--watch", text])
     assert context.params["words"] == ()
     assert context.meta["broker.cli.output.every"] == expected_s
 

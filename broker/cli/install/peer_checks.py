@@ -46,7 +46,7 @@ def _check_ca_is_trusted(plan: Plan) -> None:
             if name not in status.trusted_cas:
                 raise ConfigError(f"{node} does not trust the cluster file's new CA yet. {_FIRST}")
             continue
-        why = "runs an earlier version" if status else "does not accept the file's admin login"
+        why = "reports no CA" if status else "does not accept the file's admin login"
         doubt = f"cannot check that {node} trusts the cluster file's new CA, because it {why}"
         if not plan.cluster.has_all_keys:
             raise ConfigError(f"{doubt}. {_FIRST}")

@@ -1,4 +1,4 @@
-"""Command names, their hidden aliases, and the sections of `raftmq --help`."""
+"""Command names, suggestions, and the sections of `raftmq --help`."""
 
 import json
 import re
@@ -6,7 +6,6 @@ import shlex
 from collections.abc import Iterator
 from typing import Any
 
-import click
 import pytest
 from celery import Celery, group
 from click.testing import CliRunner, Result
@@ -22,15 +21,6 @@ from tests.support.entry_points import entry_points_installed, python_path
 
 PAY = "shop.orders.pay"
 BROKEN_ORDER = 4711
-RENAMED = {"again": "retry", "numbers": "stats"}
-HIDDEN = {
-    "task history": "task list",
-    "task again": "task retry",
-    "task numbers": "task stats",
-    "task find": "task show",
-    "task story": "task show",
-    "worker gone": "worker list --lost",
-}
 
 
 def invoke(line: str) -> Result:
@@ -42,46 +32,23 @@ def listed_commands(help_text: str, heading: str) -> list[str]:
     return re.findall(r"^  (\S+)", section, re.MULTILINE)
 
 
-def test_every_visible_command_is_in_exactly_one_help_section() -> None:
+def test_every_command_is_in_exactly_one_help_section() -> None:
     text = invoke("--help").output
     listed = [name for heading in SECTIONS for name in listed_commands(text, heading)]
-    assert sorted(listed) == sorted(name for name, each in cli.commands.items() if not each.hidden)
+    assert sorted(listed) == sorted(cli.commands)
 
 
-@pytest.mark.parametrize(("old", "new"), HIDDEN.items())
-def test_help_lists_new_name_instead_of_alias(old: str, new: str) -> None:
-    parent, alias = old.split()
-    listed = listed_commands(invoke(f"{parent} --help").output, "Commands")
-    assert new.split()[1] in listed and alias not in listed
-    assert invoke(f"{old} --help").exit_code == 0
-
-
-@pytest.mark.parametrize(("old", "new"), HIDDEN.items())
-def test_suggestion_offers_new_name_instead_of_alias(old: str, new: str) -> None:
-    alias = old.split()[1]
-    mistyped = invoke(f"{old}x")
-    assert mistyped.exit_code == 2
-    assert repr(new.partition(" ")[2]) in mistyped.output and repr(alias) not in mistyped.output
-    assert f"`raftmq {new}`?" in invoke(alias).output.partition("Did you mean")[2]
-
-
-def test_help_never_mentions_an_alias() -> None:
-    def help_texts(path: str, command: click.Command) -> Iterator[str]:
-        yield " ".join(invoke(f"{path} --help").output.split())
-        for name, child in getattr(command, "commands", {}).items():
-            if not child.hidden:
-                yield from help_texts(f"{path} {name}", child)
-
-    alias = re.compile(rf"raftmq ({'|'.join(HIDDEN)})(?![-\w])")
-    assert not [text for text in help_texts("", cli) if alias.search(text)]
-
-
-@pytest.mark.parametrize(("old", "new"), RENAMED.items())
-def test_alias_has_same_parameters_and_callback(old: str, new: str) -> None:
-    task = cli.commands["task"]
-    assert isinstance(task, click.Group)
-    alias, command = task.commands[old], task.commands[new]
-    assert (alias.params, alias.callback) == (command.params, command.callback)
+@pytest.mark.parametrize(
+    ("line", "suggestion"),
+    [
+        ("task lsit", "'list'"),
+        ("queue unpause", "'resume'"),
+        ("retry", "`raftmq task retry`"),
+    ],
+)
+def test_unknown_command_gets_suggestion(line: str, suggestion: str) -> None:
+    result = invoke(line)
+    assert result.exit_code == 2 and f"Did you mean {suggestion}?" in result.output
 
 
 @pytest.mark.parametrize(
@@ -143,12 +110,10 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
 
 
 @pytest.mark.slow
-def test_task_list_stats_and_retry_commands_match_their_aliases(shop: Shop) -> None:
+def test_task_list_stats_and_retry_commands_cover_failed_task(shop: Shop) -> None:
     id = shop.failed_task()
     listed = shop.json(f"task list --task-id {id}")
     assert [task["task_id"] for task in listed["tasks"]] == [id]
-    assert [run["task_id"] for run in shop.json(f"task history --task-id {id}")["runs"]] == [id]
-    assert shop.json("task stats").keys() == shop.json("task numbers").keys()
     assert PAY in shop.text("task stats")
     assert shop.text("task stats --task nope").startswith("No tasks matching 'nope' have finished")
     hints = shop.text("task failures")
@@ -156,7 +121,7 @@ def test_task_list_stats_and_retry_commands_match_their_aliases(shop: Shop) -> N
 
     retried = shop.json(f"task retry {id}")
     assert not retried["already"]
-    assert shop.json(f"task again {id}") == {**retried, "already": True}
+    assert shop.json(f"task retry {id}") == {**retried, "already": True}
 
 
 @pytest.mark.slow
@@ -174,7 +139,7 @@ def test_show_prints_result_and_timeline(shop: Shop) -> None:
 def test_show_adds_timeline_to_json_only_on_request(shop: Shop) -> None:
     id = shop.failed_task()
     plain, extended = shop.json(f"task show {id}"), shop.json(f"task show {id} --timeline")
-    assert extended.pop("timeline")["events"] == shop.json(f"task story {id}")["events"]
+    assert extended.pop("timeline")["events"]
     assert extended.pop("workflow") == shop.json(f"task stages {id}")
     assert extended == plain
 
@@ -182,9 +147,8 @@ def test_show_adds_timeline_to_json_only_on_request(shop: Shop) -> None:
 @pytest.mark.slow
 def test_show_locates_waiting_task(shop: Shop) -> None:
     id = shop.app.send_task(PAY, (1,), queue="idle").id
-    (place,) = shop.json(f"task find {id}")[id]
+    (place,) = shop.json(f"task show {id}")["found"]
     assert f"{place['id']} in queue idle (ready)" in shop.text(f"task show {id}")
-    assert shop.json(f"task show {id}")["found"] == [place]
 
 
 @pytest.mark.slow
@@ -194,7 +158,6 @@ def test_show_exits_with_1_for_group_and_unknown_id(shop: Shop) -> None:
     text = shop.text(f"task show {result.id}", code=1)
     assert all(member.id in text for member in result.results)
     assert "... and 1 more" in shop.text(f"task show {result.id} --limit 1", code=1)
-    shop.text(f"task story {result.id}")
 
     assert "raftmq task list unknown" in shop.text("task show unknown", code=1)
     assert shop.json("task show unknown --timeline", code=1)["timeline"] is None
@@ -210,7 +173,7 @@ def test_worker_list_shows_only_workers(shop: Shop) -> None:
 
 
 @pytest.mark.slow
-def test_worker_list_with_lost_option_matches_worker_gone_alias(
+def test_worker_list_with_lost_option_shows_killed_worker(
     shop: Shop, tmp_path_factory: Any
 ) -> None:
     folder = tmp_path_factory.mktemp("second")
@@ -219,7 +182,6 @@ def test_worker_list_with_lost_option_matches_worker_gone_alias(
         worker.kill()
         lost = eventually(lambda: shop.json("worker list --lost --died"), LIMIT_S, "a lost worker")
     assert [each["worker"] for each in lost] == ["w2@test"]
-    assert lost == shop.json("worker gone --died")
 
 
 @pytest.mark.slow

@@ -54,16 +54,6 @@ def test_fish_completion_preserves_commas_in_names(
     assert 'string split --max 1 ","' in run_main(capsys)
 
 
-def test_subcommands_are_completed(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(sys, "argv", ["raftmq"])
-    monkeypatch.setenv(COMPLETE, "bash_complete")
-    monkeypatch.setenv("COMP_WORDS", "raftmq queue pu")
-    monkeypatch.setenv("COMP_CWORD", "2")
-    assert run_main(capsys).split() == ["plain,purge"]
-
-
 @pytest.mark.parametrize(
     ("line", "completed"),
     [

@@ -2,13 +2,11 @@
 
 import sys
 from pathlib import Path
-from posixpath import normpath
 
 import pytest
 from click.testing import CliRunner
 
 from broker.cli.commands.manual import files, manual
-from broker.cli.moved_pages import MOVED
 from broker.health import ALERTS
 
 
@@ -44,24 +42,13 @@ def test_section_ends_at_next_heading_of_same_level() -> None:
     assert part.count("\n## ") == 0
 
 
-@pytest.mark.parametrize(("old", "new"), MOVED.items())
-def test_old_page_path_shows_page_at_its_new_location(old: str, new: str) -> None:
-    short = old.rpartition("/")[2].replace(".md", "")
-    assert shown(old) == shown(f"docs/{old}") == shown(short) == shown(normpath(f"docs/{new}"))
-
-
-def test_anchor_still_resolves_under_old_page_name() -> None:
+def test_page_is_found_by_end_of_its_name() -> None:
     assert shown("runbook.md#a-disk-is-full").startswith("## A disk is full\n")
     assert shown("reference/http").startswith("# HTTP API\n")
 
 
 def test_every_health_check_links_to_existing_section() -> None:
     assert all(shown(f"docs/{alert.help}") for alert in ALERTS)
-
-
-def test_missing_heading_of_moved_page_suggests_its_successor() -> None:
-    done = CliRunner().invoke(manual, ["operate#nothing"])
-    assert "run `raftmq manual docs/operations/cluster.md`" in done.output
 
 
 def test_missing_page_or_heading_is_reported() -> None:

@@ -118,7 +118,7 @@ def test_file_has_format_2_while_a_ca_lacks_its_key(tmp_path):
     with pytest.raises(ConfigError, match="add --new-ca"):
         select_ca(recovered, new=False)
     rotated = init(tmp_path, "--remove-old-ca")
-    assert rotated.format == 1 and parse_url(rotated.application_url()).safe_defaults
+    assert rotated.format == 2 and parse_url(rotated.application_url()).safe_defaults
 
 
 def test_init_rejects_unknown_host(tmp_path, monkeypatch):

@@ -104,8 +104,8 @@ def test_option_that_sets_same_name_twice_is_rejected(path: str, words: list[str
 @pytest.mark.parametrize(
     ("path", "words"),
     [
-        ("task history", ["--task", "a", "--task", "a", "--json", "--json"]),
-        ("task history", ["--", "--task", "a", "--task", "b"]),
+        ("task list", ["--task", "a", "--task", "a", "--json", "--json"]),
+        ("task list", ["--", "--task", "a", "--task", "b"]),
         ("queue purge", ["q", "--id", "1", "--id", "2"]),
         ("queue move", ["q", "--exchange", "", "--routing-key", ""]),
         ("policy set", ["all", "", "max-length=1"]),
@@ -140,10 +140,10 @@ def test_repeated_node_setting_only_warns(capsys: pytest.CaptureFixture[str]) ->
         (["failures", "--since", "08:00", "yesterday"], "'08:00 yesterday' is not a valid time"),
         (["history", "--since", "202612261000"], "is not a valid time"),
         (["history", " "], "is blank"),
-        (["again", "--since", "1h", "--task", " "], "task is blank"),
-        (["again", "--task", "a", "--since", " "], "is not a valid time"),
-        (["again", "--since", "1h", "--state", ","], "does not name a state"),
-        (["again", "--error", "shop."], "no class name"),
+        (["retry", "--since", "1h", "--task", " "], "task is blank"),
+        (["retry", "--task", "a", "--since", " "], "is not a valid time"),
+        (["retry", "--since", "1h", "--state", ","], "does not name a state"),
+        (["retry", "--error", "shop."], "no class name"),
     ],
 )
 def test_ambiguous_or_invalid_filter_is_rejected_before_connecting(

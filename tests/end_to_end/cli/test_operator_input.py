@@ -64,7 +64,7 @@ def test_every_mutating_cli_action_is_audited(cluster: Cluster) -> None:
             "policy set": "p ^q$ max-length=9",
             "policy delete": "p --yes",
             "queue delete": "q --yes",
-            "task again": "--queue failing --yes",
+            "task retry": "--queue failing --yes",
             "task erase": "--queue failing --yes",
             "task forget": "paid --yes",
             "task purge-results": "--older-than 0s --yes",

@@ -24,9 +24,7 @@ Command = Callable[..., str]
 FAILED, ROOT, IDLE = tree_id(BROKEN), tree_id(0), QUEUES[1]
 STOPPED, WAITING, PART = tree_id(100), tree_id(101), tree_id(102)
 ARGUMENTS = {
-    "task find": [WAITING],
     "task show": [FAILED, ROOT, STOPPED, WAITING, PART],
-    "task story": [ROOT],
     "task stages": [ROOT, PART],
     "task list": ["", *(f"--state {state}" for state in ("failed", "queued", "scheduled"))],
     "worker show": ["w1@test"],

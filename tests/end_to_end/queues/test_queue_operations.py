@@ -374,13 +374,11 @@ def test_cli_explains_unroutable_dead_letters_and_skipped_messages(
 def test_tasks_are_found_and_revoked(calm_cluster: Cluster, client: Client, queue: str) -> None:
     waiting, other = publish(client, queue, 2)
     (later,) = publish(client, queue, not_before_ms=int(time.time() * 1000) + 600_000)
-    found = raftmq(calm_cluster, "task", "find", waiting, later, "no-such-task", code=1)
-    assert found[waiting][0]["queue"] == queue
-    assert (found[later][0]["state"], found["no-such-task"]) == ("scheduled", [])
+    assert raftmq(calm_cluster, "task", "show", waiting)["found"][0]["queue"] == queue
+    assert raftmq(calm_cluster, "task", "show", later)["found"][0]["state"] == "scheduled"
     delivery = client.channel().get(queue)
     assert delivery is not None
-    said = raftmq(calm_cluster, "task", "find", waiting, later, text=True)
-    assert f"delivered to {os.getpid()}@" in said and "until 2" in said
+    assert f"{os.getpid()}@" in raftmq(calm_cluster, "task", "show", waiting, text=True)
     delivery.requeue()
     eventually(lambda: len(client.browse(queue).messages) == 2, LIMIT_S, "the requeued message")
     revoke = ("task", "revoke", waiting, later)
@@ -416,9 +414,6 @@ def test_failed_task_is_retried_from_its_result(
     result = {"status": "FAILURE", "name": TASK, "args": [17], "kwargs": {"a": 1}, "queue": queue}
     result["traceback"] = "Traceback (most recent call last):\n  ...\nKeyError: 'currency'\n"
     client.results.put(f"celery-task-meta-{failed}", json.dumps(result).encode(), ttl=60)
-    found = raftmq(calm_cluster, "task", "find", failed, "no-such-task", code=1, text=True)
-    assert "its state is failed" in found and f"`raftmq task retry {failed}` to retry" in found
-    assert "not found in any queue: no-such-task" in found
     shown = raftmq(calm_cluster, "task", "show", failed, text=True)
     assert "failed\n" in shown and "[17]" in shown
     assert shown.split("\n\n")[1].endswith("KeyError: 'currency'")

@@ -37,7 +37,7 @@ ARGUMENTS = {
     "task stack": "{task}",
     "task terminate": "{task}",
     "schedule show": "x --app x",
-    "task again": "--queue x",
+    "task retry": "--queue x",
     "task erase": "--queue x",
     "schedule set": "x x --every 1h --app x",
     "cache show": "x --cache x",
@@ -80,6 +80,9 @@ def commands_and_roles():
         yield line, Role[roles[route].upper()]
     for action in CLIENT_ACTIONS:
         if action in worker_control.ACTIONS:  # these need a worker; see below
+            continue
+        group, verb = action.command.split()
+        if verb not in cli.commands[group].commands:  # served only over HTTP
             continue
         required = " ".join("x" for each in msgspec.structs.fields(action) if each.required)
         words = ARGUMENTS.get(action.command, required)

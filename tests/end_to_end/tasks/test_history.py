@@ -90,10 +90,9 @@ def test_history_pages_continue_from_cursor(shop: Shop) -> None:
     after = ",".join(map(str, page["next"]))
     rest = shop.http("GET", f"/history?key=pages&after={after}")
     assert [run["task_id"] for run in page["runs"] + rest["runs"]] == newest_first
-    for command, rows in (("history", "runs"), ("list", "tasks")):
-        said = shop.cli_output("task", command, "--key", "pages", "--limit", 2)
-        older = shop.json(*said.splitlines()[-1].partition("raftmq ")[2].split())
-        assert [run["task_id"] for run in older[rows]] == newest_first[2:]
+    said = shop.cli_output("task", "list", "--key", "pages", "--limit", 2)
+    older = shop.json(*said.splitlines()[-1].partition("raftmq ")[2].split())
+    assert [run["task_id"] for run in older["tasks"]] == newest_first[2:]
 
 
 def test_task_show_lists_runs_without_stored_result(shop: Shop) -> None:
@@ -106,7 +105,6 @@ def test_task_show_lists_runs_without_stored_result(shop: Shop) -> None:
     assert shop.json("task", "show", id) == seen
     said = shop.cli_output("task", "show", id)
     assert "(17,)" in said and "Traceback" in said and "\x1b" not in said
-    assert "its state has been failed since" in shop.cli_output("task", "find", id, code=1)
 
 
 def test_task_stats_sorts_by_duration(shop: Shop) -> None:
@@ -342,7 +340,7 @@ def test_crashed_worker_is_listed_with_its_lost_tasks(shop: Shop) -> None:
     loss = {"worker": "w3@test", "at_ms": gone["at_ms"]}
     seen = shop.http("GET", f"/tasks/{id}")
     assert (seen["state"], seen["lost"], seen["arguments"]) == ("LOST", loss, "(60,)")
-    assert "lost with w3@test at" in shop.cli_output("task", "find", id)
+    assert "lost with w3@test at" in shop.cli_output("task", "show", id)
     with shop.worker("w4", "doomed"):
         shop.ended(task_id=id)
     assert shop.json("task", "show", id)["lost"] == loss

@@ -24,7 +24,7 @@ def test_failures_can_be_retried_after_successes_have_filled_the_history(shop: S
 
     assert INCOMPLETE not in shop.cli_output("task", "failures", "--since", "1h")
     assert shop.http("GET", "/history/failures")[0]["gap"] is None
-    for command in ("history forgotten", "list forgotten", f"show {old}"):
+    for command in ("list forgotten", f"show {old}"):
         said = shop.cli_output("task", *command.split()).lower()
         assert "incomplete: successes and other runs before" in said
     assert "may have been deleted" in shop.cli_output("task", "show", "forgotten", code=1)

@@ -260,7 +260,7 @@ def test_misspelled_filter_is_pointed_out(tasks: Tasks) -> None:
     line = ["task", "list", "--state", "queued", "--queue", "mial", "--url", tasks.url]
     rejected = CliRunner().invoke(cli, line)
     assert rejected.exit_code and "did you mean --queue mail?" in rejected.output
-    for command in ("task list", "task list --limit 0", "task history"):
+    for command in ("task list", "task list --limit 0"):
         assert "did you mean --queue mail?" in tasks.command(f"{command} --queue mial")
     for command in ("task counts", "task list --state queued"):
         assert "did you mean --task shop.pay?" in tasks.command(f"{command} --task pya")
