@@ -42,10 +42,11 @@ class InstallRecord(msgspec.Struct, frozen=True, kw_only=True):
 def read_record(root: Path) -> InstallRecord | None:
     """Return the machine's record, if it has one. Raise `ConfigError` if it is damaged."""
     try:
-        return msgspec.json.decode(read_limited(root / RECORD), type=InstallRecord)
+        text = decode_text(root / RECORD, read_limited(root / RECORD))
+        return msgspec.json.decode(text, type=InstallRecord)
     except FileNotFoundError:
         return None
-    except (msgspec.DecodeError, UnicodeError) as error:
+    except msgspec.DecodeError as error:
         raise ConfigError(f"{root / RECORD} is damaged ({error}): delete it") from error
 
 

@@ -1,6 +1,5 @@
-"""Reads and decodes text files in the encodings that common editors and shells produce."""
+"""Reads text files, which must be UTF-8."""
 
-import codecs
 import os
 import sys
 from contextlib import nullcontext, suppress
@@ -11,14 +10,6 @@ from broker.errors import ConfigError
 
 SETTINGS_BYTES_MAX: Final = 1 << 20
 """Maximum size of a file with settings, a URL or a password."""
-
-_MARKS: Final = (
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # starts with the UTF-16 BOM, so it is checked first
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
 
 
 def expand_home(path: str) -> str:
@@ -40,20 +31,18 @@ def read_limited(path: Path | None, bytes_max: int = SETTINGS_BYTES_MAX) -> byte
 
 
 def decode_text(path: Path, data: bytes) -> str:
-    """Decode a file's bytes, detecting its encoding. Invalid UTF-8 bytes become surrogates.
+    """Decode a file's bytes as UTF-8, with or without a byte order mark.
 
-    Raise `ConfigError` if the file is binary.
+    Raise `ConfigError` for any other encoding. The message omits the contents, which may be secret.
     """
-    for mark, encoding in _MARKS:
-        if data.startswith(mark):
-            return data.decode(encoding, "replace").removeprefix("\ufeff")
-    if data[1:2] == b"\0":
-        return data.decode("utf-16-le", "replace")
-    if data[:1] == b"\0":
-        return data.decode("utf-16-be", "replace")
-    if b"\0" in data:
-        raise ConfigError(f"{path} is not a text file: save it as UTF-8 text")
-    return data.decode("utf-8", "surrogateescape")
+    try:
+        text = data.decode("utf-8-sig")
+        if "\0" not in text:  # UTF-16 without a byte order mark can be valid UTF-8
+            return text
+        line = text.count("\n", 0, text.index("\0")) + 1
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+    raise ConfigError(f"{path} line {line} is not UTF-8 text: save the file as UTF-8")
 
 
 def as_utf_8(data: bytes) -> bytes:

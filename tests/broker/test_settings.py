@@ -57,22 +57,13 @@ LINES = "APP=Größe\nRAFTMQ_SHARDS=16\nRAFTMQ_CLUSTER_NAME='blue' # ours\n"
     [
         LINES.encode(),
         LINES.encode("utf-8-sig"),
-        LINES.encode("utf-16"),
-        LINES.encode("utf-16-le"),
-        LINES.encode("utf-16-be"),
-        LINES.encode("utf-32"),
         LINES.replace("\n", "\r\n").encode(),
         LINES.replace("\n", "\r").encode(),
-        LINES.encode("cp1252"),
-        LINES.replace("Größe", "Привет").encode("cp1251"),
-        LINES.replace("Größe", "設定").encode("cp932"),
-        # This value's last byte is a backslash, which must not escape the closing quote.
-        LINES.replace("Größe", '"時刻表"').encode("cp932") + b'X="y"\n',
-        LINES.replace("Größe", "设置").encode("gbk"),
-        LINES.replace("Größe", "설정").encode("cp949"),
     ],
 )
-def test_env_file_is_read_in_any_encoding(tmp_path: Path, check: Run, data: bytes) -> None:
+def test_env_file_is_read_with_any_line_ending_or_byte_order_mark(
+    tmp_path: Path, check: Run, data: bytes
+) -> None:
     (tmp_path / ".env").write_bytes(data)
     done = check()
     assert done.setting("shards") == ("16", ".env line 2, RAFTMQ_SHARDS")
@@ -124,14 +115,29 @@ def test_unrelated_lines_in_env_file_are_ignored(tmp_path: Path, check: Run, run
     assert done.err == "raftmq: .env line 2 is ignored because it is not of the form NAME=value.\n"
 
 
-def test_undecodable_value_is_reported(tmp_path: Path, run: Run) -> None:
-    (tmp_path / ".env").write_bytes("A=1\nRAFTMQ_DATA_DIR=/srv/Größe\n".encode("cp1252"))
-    done = run("node", "--check")
+@pytest.mark.parametrize(
+    ("data", "line"),
+    [
+        ("RAFTMQ_SHARDS=4\nAPP=Größe\n".encode("cp1252"), 2),
+        (b"\xef\xbb\xbfA=1\n\xff\n", 2),
+        (b"A=1\nB=2\n\0", 3),
+        ("RAFTMQ_SHARDS=4\n".encode("utf-16"), 1),
+        ("RAFTMQ_SHARDS=4\n".encode("utf-16-le"), 1),
+        ("RAFTMQ_SHARDS=4\n".encode("utf-32"), 1),
+    ],
+)
+def test_env_file_must_be_utf_8(tmp_path: Path, check: Run, data: bytes, line: int) -> None:
+    (tmp_path / ".env").write_bytes(data)
+    done = check()
     assert done.code == 2
-    assert done.err.startswith(
-        "raftmq: .env line 2: the value of RAFTMQ_DATA_DIR has unreadable characters"
-    )
-    assert len(done.err.splitlines()) == 1
+    assert done.err == f"raftmq: .env line {line} is not UTF-8 text: save the file as UTF-8\n"
+
+
+def test_value_with_control_character_is_reported(tmp_path: Path, check: Run) -> None:
+    (tmp_path / ".env").write_text("A=1\nRAFTMQ_DATA_DIR=/srv/\x1b\n")
+    done = check()
+    assert done.code == 2
+    assert ".env line 2: the value of RAFTMQ_DATA_DIR has unreadable characters" in done.err
 
 
 def test_binary_env_file_does_not_break_help_or_version(tmp_path: Path, run: Run) -> None:
@@ -139,7 +145,7 @@ def test_binary_env_file_does_not_break_help_or_version(tmp_path: Path, run: Run
     done = run("queue", "list")
     assert (done.code, done.err) == (
         2,
-        "raftmq: .env is not a text file: save it as UTF-8 text\n",
+        "raftmq: .env line 1 is not UTF-8 text: save the file as UTF-8\n",
     )
     for words in (("--version",), ("--help",), ("node", "--help"), ("queue", "list", "-h")):
         assert run(*words)[::2] == (0, ""), words

@@ -158,10 +158,10 @@ def _password_from(file: str | None) -> str | None:
     elif file == "-":
         place = "standard input"
         found = password_in(decode_text(Path(place), read_limited(None)), place)
-        given = strip_trailing_blanks(found.decode("utf-8", "surrogateescape"))
+        given = strip_trailing_blanks(found.decode())
     else:
         found = read_password(file, "--password-file")
-        given = strip_trailing_blanks(found.decode("utf-8", "surrogateescape"))
+        given = strip_trailing_blanks(found.decode())
     if len(given) < MIN_LENGTHS["admin_password"]:
         echo(
             f"the password is short and easy to guess: use {MIN_LENGTHS['admin_password']} "

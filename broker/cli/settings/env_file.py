@@ -62,8 +62,7 @@ def read_env_file(path: Path, environment: Mapping[str, str]) -> EnvFile:
             f"cannot read {path} ({error.strerror}): make it readable, or set RAFTMQ_ENV_FILE= "
             "(empty) to start without it"
         ) from error
-    # In East Asian encodings, a backslash byte can be part of a character rather than an escape.
-    text = re.sub("([\udc80-\udcff])\\\\", r"\1", decode_text(path, data))
+    text = decode_text(path, data)
     found = EnvFile()
     scope: dict[str, str | None] = dict(environment)
     for binding in parse_stream(io.StringIO(text, newline="")):

@@ -84,7 +84,7 @@ WHOLE = (
 )
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
 def test_context_file_accepts_common_encodings_and_line_endings(
     encoding: str, end: str, file: Path

@@ -148,11 +148,14 @@ def test_damage_to_any_byte_is_rejected_without_quoting_a_secret(tmp_path):
             assert cluster.admin_password[:8] not in str(error.value)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_file_saved_on_windows_is_read(tmp_path, encoding):
+def test_file_saved_on_windows_is_read_only_as_utf_8(tmp_path):
     cluster, file = init(tmp_path, *HOSTS), tmp_path / "raftmq.cluster"
-    file.write_text(file.read_text(), encoding, newline="\r\n")
+    text = file.read_text()
+    file.write_text(text, "utf-8-sig", newline="\r\n")
     assert read_cluster_file(file) == cluster
+    file.write_text(text, "utf-16")
+    with pytest.raises(ConfigError, match="save the file as UTF-8"):
+        read_cluster_file(file)
 
 
 def test_format_1_is_read_with_its_checksum_or_after_an_edit(tmp_path):
