@@ -25,6 +25,7 @@ from broker.errors import (
     RaftMQError,
     Unavailable,
 )
+from broker.system.application_settings import application_settings
 lazy from broker.client import Client
 lazy from broker.client.session.durations import parse_duration
 lazy from broker.wire.rate_spellings import parse_rate
@@ -74,7 +75,9 @@ def connected(url: str) -> Iterator[Client]:
 
 def _open_client(url: str) -> Client:
     """Return a connected client, discovering the client port if the URL has the HTTP port."""
-    client = Client(url, name="raftmq")
+    application = application_settings()
+    settings = application.client_options if application else {"name": "raftmq"}
+    client = Client(url, **settings)
     try:
         return client.open()
     except ConnectFailed:
@@ -83,7 +86,7 @@ def _open_client(url: str) -> Client:
         if not at_http:
             raise
     nodes = client_url(f"http://{at_http[0]}").partition("://")[2].partition("/")[0]
-    return Client(with_nodes(url, nodes), name="raftmq").open()
+    return Client(with_nodes(url, nodes), **settings).open()
 
 
 def _advice(error: RaftMQError) -> str:
@@ -94,6 +97,8 @@ def _advice(error: RaftMQError) -> str:
             return " with `raftmq queue create` and `raftmq queue bind`"
         case ConnectFailed(_stage="session"):
             return "; run `raftmq doctor` to find the cause"
+        case ConnectFailed(_stage="dial") if application_settings():
+            return "; check that a node is running there"
         case ConnectFailed(_stage="dial"):
             return (
                 "; check that a node is running there, or set another address with --url or "
@@ -102,7 +107,7 @@ def _advice(error: RaftMQError) -> str:
         case DeadlineExceeded():
             return "; run `raftmq status` to check whether the shard has a leader"
         case AccessRefused() if "may not use virtual host" in str(error):
-            return "; or specify another virtual host in the path of --url"
+            return "; or specify another virtual host in the path of the URL"
         case _:
             return ""
 

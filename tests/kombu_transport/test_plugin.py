@@ -1,4 +1,4 @@
-"""Tests of the `celery raftmq` commands and worker status reports, with real workers."""
+"""Tests of worker status reports, with real workers."""
 
 import json
 import subprocess
@@ -11,12 +11,11 @@ from typing import Any
 
 import pytest
 from celery import Celery
-from kombu import Queue
 from kombu.pools import reset
 
 from broker.client import Client
 from kombu_transport import safe_defaults
-from tests.support.celery_app import hang_once, record, record_size
+from tests.support.celery_app import hang_once
 from tests.support.celery_worker import URL, WORKERS, Worker, lines_of
 from tests.support.cluster import ROOT, Cluster, eventually, python_environment
 from tests.support.entry_points import python_path
@@ -68,116 +67,6 @@ def asked(raftmq: Callable[..., subprocess.CompletedProcess[str]]) -> Callable[.
     return run
 
 
-def test_queues_peek_and_purge_commands_apply_their_filters(
-    triple: Cluster,
-    app: Celery,
-    raftmq: Callable[..., subprocess.CompletedProcess[str]],
-    asked: Callable[..., Any],
-) -> None:
-    queue = f"plugin-{uuid.uuid4().hex}"
-    for number in range(7):
-        app.send_task(record.name, ("path", number), queue=queue)
-    for _ in range(3):
-        app.send_task(record_size.name, ("path", "x"), queue=queue)
-
-    seen = asked("queues", "-Q", queue)
-    assert [(one["name"], one["ready"]) for one in seen] == [(queue, 10)]
-    table = raftmq("queues", "-Q", queue).stdout.splitlines()
-    assert table[0].startswith("QUEUE")
-    assert table[1].split()[0] == queue
-
-    peeked = asked("peek", queue, "--task", record.name)
-    assert [one["task"] for one in peeked] == [record.name] * 7
-    assert "('path', 0)" in raftmq("peek", queue, "-n", "1").stdout
-    assert "no ready messages" in raftmq("peek", queue, "--older-than", "1h").stdout
-    assert "READY BYTES" not in table[0], "this value is not tracked"
-    assert "DEAD" in table[0] and "PARKED" not in table[0], "matches the other commands"
-    with Client(triple.url) as client:
-        client.pause_queue(queue)
-    assert "PAUSED" not in table[0]
-    paused = raftmq("queues", "-Q", queue).stdout.splitlines()
-    assert paused[0].endswith(" PAUSED") and paused[1].endswith(" yes")
-    assert "SINCE" not in paused[0]
-
-    assert asked("purge", "--task", record.name, "-Q", queue, "--dry-run")["found"] == {queue: 7}
-    declined = raftmq("purge", "--task", record.name, "-Q", queue, typed="n\n")
-    assert declined.returncode == 1
-    assert "nothing was changed" in declined.stderr
-    assert asked("purge", "--task", record.name, "-Q", queue, "--yes")["removed"] == {queue: 7}
-    assert [one["ready"] for one in asked("queues", "-Q", queue)] == [3]
-    assert raftmq("dead", "-Q", queue).stdout == "there are no dead letters\n"
-    assert raftmq("scheduled", "-Q", queue).stdout == "there are no scheduled messages\n"
-
-    missing = raftmq("queues", "-Q", "no-such-queue")
-    assert missing.returncode == 1
-    assert "there is no queue no-such-queue" in missing.stderr
-    missing = raftmq("peek", "no-such-queue")
-    assert missing.returncode == 1
-    assert "no-such-queue" in missing.stderr
-    with app.connection() as connection:
-        connection.default_channel.queue_delete(queue)
-
-
-def test_scheduled_and_dead_commands_list_messages(
-    app: Celery,
-    raftmq: Callable[..., subprocess.CompletedProcess[str]],
-    asked: Callable[..., Any],
-) -> None:
-    queue = f"plugin-{uuid.uuid4().hex}"
-    letters = f"{queue}.dead"
-    with app.connection() as connection:
-        channel = connection.default_channel
-        arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": letters}
-        Queue(queue, queue_arguments=arguments).bind(channel).declare()
-        Queue(letters).bind(channel).declare()
-        for number, countdown in ((1, 900), (2, 600)):
-            app.send_task(
-                record.name,
-                ("path", number),
-                queue=Queue(queue, no_declare=True),
-                countdown=countdown,
-            )
-        app.send_task(record.name, ("path", 3), queue=Queue(queue, no_declare=True))
-        message = channel.basic_get(queue)
-        channel.basic_reject(message.delivery_tag, requeue=False)
-
-        due = asked("scheduled", "-Q", queue)
-        assert [one["headers"]["argsrepr"] for one in due] == ["('path', 2)", "('path', 1)"]
-        assert time.time() < due[0]["due_ms"] / 1000 < time.time() + 600
-        assert raftmq("scheduled", "-Q", queue, "-n", "1").stdout.count(record.name) == 1
-        dead = eventually(lambda: asked("dead", "-Q", f"{queue},{letters}"), 10, "the letter")
-        assert [one["headers"]["argsrepr"] for one in dead] == ["('path', 3)"]
-        shown = raftmq("dead", "-Q", letters).stdout.splitlines()
-        assert shown[1].split()[0] == "rejected"
-        assert queue in shown[1].split()
-        for number in range(3):
-            app.send_task(record.name, ("path", number), queue=queue)
-        shown = raftmq("dead", "-Q", f"{queue},{letters}", "-n", "2").stdout
-        assert "rejected" in shown, shown
-        removed = asked("purge", "--task", record.name, "-Q", queue, "-f")["removed"]
-        assert removed == {queue: 5}
-        for name in (queue, letters):
-            channel.queue_delete(name)
-
-
-def test_dead_command_shows_no_time_for_parked_message(
-    app: Celery, raftmq: Callable[..., subprocess.CompletedProcess[str]]
-) -> None:
-    name = f"plugin-{uuid.uuid4().hex}"
-    with app.connection() as connection:
-        channel = connection.default_channel
-        Queue(name, queue_arguments={"x-delivery-limit": 0}).bind(channel).declare()
-        app.send_task(record.name, ("path", 1), queue=Queue(name, no_declare=True))
-        channel.basic_reject(channel.basic_get(name).delivery_tag, requeue=True)
-
-        def parked() -> list[str]:
-            return raftmq("dead", "-Q", name).stdout.splitlines()[1:]
-
-        (row,) = eventually(parked, 10, "the dead message")
-        assert row.split()[:3] == ["delivery_limit", "-", record.name]
-        channel.queue_delete(name)
-
-
 def test_worker_reports_status_and_maintains_readiness_file(
     triple: Cluster,
     app: Celery,
@@ -202,18 +91,20 @@ def test_worker_reports_status_and_maintains_readiness_file(
         eventually(lambda: lines_of(tmp_path / "lines"), 10, "the task runs")
 
         def busy_worker() -> dict[str, Any] | None:
-            workers = {one["worker"]: one for one in asked("status")["workers"]}
+            workers = {one["worker"]: one for one in asked("worker", "list")}
             seen: dict[str, Any] | None = workers.get("rep@test")
             return seen if seen is not None and seen["running"] else None
 
         one = eventually(busy_worker, 15, "the broker to know of the task")
         assert one is not None
-        assert (one["pool"], one["slots"], one["free"], one["prefetch"]) == ("prefork", 2, 1, 2)
-        assert [task[:2] for task in one["tasks"]] == [[sent.id, hang_once.name]]
-        assert abs(one["tasks"][0][2] / 1000 - time.time()) < 60
-        shown = raftmq("status").stdout
-        assert sent.id in shown
-        assert "rep@test" in shown
+        assert (one["pool"], one["concurrency"], one["running"]) == ("prefork", 2, 1)
+        with Client(triple.url) as client:
+            sessions = {each["id"]: each["info"] for each in client.inspect("sessions")}
+        report = sessions[one["session"]]
+        assert (report["free"], report["prefetch"]) == (1, 2)
+        assert [task[:2] for task in report["tasks"]] == [[sent.id, hang_once.name]]
+        assert abs(report["tasks"][0][2] / 1000 - time.time()) < 60
+        assert sent.id in raftmq("task", "list", "--state", "running", "--queue", queue).stdout
 
         touched = ready.stat().st_mtime_ns
         eventually(lambda: ready.stat().st_mtime_ns > touched, 10, "the file to be touched")

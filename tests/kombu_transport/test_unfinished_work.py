@@ -2,11 +2,8 @@
 
 import json
 import uuid
-from contextlib import nullcontext
 
 import pytest
-from celery import Celery
-from celery.bin.base import CLIContext
 from click.testing import CliRunner
 
 from broker.actions.bindings import UnbindQueue
@@ -17,8 +14,6 @@ from broker.cli import cli
 from broker.client import Client, Outcome
 from broker.errors import DeadlineExceeded
 from broker.http.messages import MessageChoice, change_messages
-from kombu_transport import plugin
-from kombu_transport.runtime import client as runtime_client
 from tests.end_to_end.operations import TASK, publish
 from tests.support.cluster import eventually
 
@@ -143,16 +138,3 @@ def test_interrupted_import_shows_the_passwords_that_it_set(client, command, tmp
     assert_incomplete(done)
     assert list(json.loads(done.stdout)["passwords"]) == names[:1]
     client.delete_user(names[0])
-
-
-def test_celery_purge_of_message_that_was_delivered_is_incomplete(client, url, monkeypatch):
-    def remove_late(queue, ids):
-        client.channel().get(queue)
-        return Client.remove_messages(client, queue, ids)
-
-    publish(client, "work", 2)
-    monkeypatch.setattr(client, "remove_messages", remove_late)
-    monkeypatch.setattr(runtime_client, "borrow_client", lambda app: nullcontext(client))
-    context = CLIContext(Celery(broker=url, set_as_current=False), no_color=True, workdir=None)
-    words = ["purge", "--task", TASK, "--yes", "--json"]
-    assert_incomplete(CliRunner().invoke(plugin.raftmq, words, obj=context))

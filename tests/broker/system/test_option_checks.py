@@ -62,25 +62,6 @@ def test_empty_option_is_rejected_by_every_command() -> None:
             assert "is empty" in usage_error(path, *words), (path, option.opts)
 
 
-def test_celery_subcommands_reject_repeated_and_empty_options() -> None:
-    from kombu_transport.plugin import raftmq
-
-    options = [
-        (command, param)
-        for command in raftmq.commands.values()
-        for param in command.params
-        if isinstance(param, click.Option) and not param.is_flag
-    ]
-    assert len(options) > 10
-    for command, option in options:
-        flag = option.opts[0]
-        with pytest.raises(click.UsageError, match="is empty"):
-            command.make_context(command.name, [flag, ""])
-        if not option.multiple:
-            with pytest.raises(click.UsageError, match="is repeated"):
-                command.make_context(command.name, [flag, "1", flag, "2"])
-
-
 def test_empty_argument_is_rejected_by_every_command() -> None:
     for path, command in COMMANDS.items():
         arguments = [param for param in command.params if isinstance(param, click.Argument)]

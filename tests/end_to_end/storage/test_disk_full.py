@@ -294,7 +294,6 @@ def test_removals_in_full_cluster_report_tasks_that_may_get_no_final_state(tmp_p
             "http-key": lambda _: post("/queues/%2F/http-key/keys/purge", {"key": "ann"}),
             "http-revoke": lambda task: post("/tasks/revoke", {"task_ids": [task]}),
             "celery-purge": lambda _: celery("purge", "-Q", "celery-purge"),
-            "plugin": lambda _: celery("raftmq", "purge", "--task", "plugin"),
             "control": revoke,
         }
 
