@@ -103,7 +103,8 @@ def test_command_uses_login_tls_and_virtual_host_of_application(client, run, tmp
 
 
 def test_http_command_uses_login_and_tls_of_application(run):
-    assert json.loads(run("status --json"))["ready"]
+    assert json.loads(run("top --json"))["overview"]["node"] == "n1"
+    assert "user 'shop' has no role there" in run("status", 1)
 
 
 def test_login_in_env_file_does_not_replace_that_of_application(client, run, tmp_path):
