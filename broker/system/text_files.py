@@ -2,7 +2,7 @@
 
 import os
 import sys
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Final
 
@@ -43,11 +43,3 @@ def decode_text(path: Path, data: bytes) -> str:
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
     raise ConfigError(f"{path} line {line} is not UTF-8 text: save the file as UTF-8")
-
-
-def as_utf_8(data: bytes) -> bytes:
-    """Convert data that has a BOM or is UTF-16 to plain UTF-8. Return other data unchanged."""
-    if data[:1] in (b"\xef", b"\xfe", b"\xff") or b"\0" in data[:2]:
-        with suppress(ConfigError):
-            return decode_text(Path(), data).encode("utf-8", "surrogateescape")
-    return data
