@@ -28,7 +28,6 @@ NodeName = Annotated[str, InCommand(name="name")]
 ReplicaCount = Annotated[int, Meta(ge=1, le=64)]
 
 
-# Defaults are omitted because nodes of 0.2.0 reject `promote`.
 class NodeChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A request to change cluster membership."""
 

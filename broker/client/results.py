@@ -330,11 +330,11 @@ class Results:
     def chord_progress(self, group: str, *, timeout: float | None = None) -> ChordProgress | None:
         """Return a chord's progress without modifying or claiming it.
 
-        Return None if the chord does not exist, or if the node is too old to report progress.
+        Return None if the chord does not exist.
         """
         check_key("group", group)
         answer = self._call(lambda seq: p.GetChordValues(seq, group, SIZE_MAX, True), timeout)
-        return ChordProgress(*answer[2]) if len(answer) > 2 and answer[2] else None
+        return ChordProgress(*answer[2]) if answer[2] else None
 
     def chord_end(self, group: str, *, timeout: float | None = None) -> None:
         """End a chord whose values are no longer needed. Parts added later are ignored.

@@ -49,7 +49,6 @@ export function Overview() {
     <div class="stack">
       ${numbers?.total.runs === 0 && html`<p class="empty">
         No Celery task runs were recorded ${SPANS[since].words}${link.vhosts.length > 1 && html` in virtual host <bdi>${vhost}</bdi>`}.
-        ${data.sums.workers > 0 && " Workers on an older version of RaftMQ do not report their runs."}
       </p>`}
       ${numbers?.total.runs > 0 && html`
         <${RunsChart} numbers=${numbers} since=${since} deploys=${deploys} vhost=${vhost} />
@@ -72,7 +71,7 @@ function Messages({ data: { sums, oldest }, vhost, since, deploys }) {
     <div class="card large"><${Facts}
       of=${[
         ["Ready", html`<${Count} of=${sums.ready} />`],
-        ["Scheduled", html`<${Count} of=${sums.scheduled_for_later ?? sums.scheduled - (sums.set_aside ?? 0)} />`],
+        ["Scheduled", html`<${Count} of=${sums.scheduled_for_later} />`],
         ...(sums.set_aside ? [["Set aside", html`<${Count} of=${sums.set_aside} />`]] : []),
         ["In flight", html`<${Count} of=${sums.checked_out} />`],
         [html`<a href="#/dead">Dead letters</a>`, html`<a href="#/dead"><${Count} of=${sums.parked} /></a>`],

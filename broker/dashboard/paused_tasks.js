@@ -19,7 +19,7 @@ export const WAIT_TEXTS = {
 export const waitLabel = (state) => (WAIT_TEXTS[state] ?? state).replace(/^./, (first) => first.toUpperCase());
 
 /** Return how many of a queue's scheduled messages are set aside instead of waiting for a time. */
-export const setAsideCount = (queue) => (queue.set_aside ?? []).reduce((sum, each) => sum + each.count, 0);
+export const setAsideCount = (queue) => queue.set_aside.reduce((sum, each) => sum + each.count, 0);
 
 /** Poll the task names of a virtual host that are paused or have calls set aside. */
 export const useWaitingTasks = (vhost) => useLive(pathOf(["paused"], { vhost }), 2000).data ?? [];

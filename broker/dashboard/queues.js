@@ -14,9 +14,6 @@ import { Messages, STATES } from "./messages.js";
 /** Return whether a queue is temporary, like those for replies, events and remote control. */
 export const isTemporary = (queue) => queue.exclusive || (queue.auto_delete && !queue.durable);
 
-// During an upgrade, a 0.2.0 node may answer, and it does not send `scheduled_for_later`.
-const scheduledCount = (queue) => queue.scheduled_for_later ?? queue.scheduled - setAsideCount(queue);
-
 const SPARKS_MAX = 25; // each needs a request, so longer lists have none
 
 const columns = (vhosts, sparks) =>
@@ -35,7 +32,7 @@ const columns = (vhosts, sparks) =>
       cell: (q) => !isTemporary(q) && html`<${DepthSpark} queue=${q} />`,
     },
     count("Ready", "ready"),
-    { name: "Scheduled", rank: 2, number: true, by: scheduledCount, cell: (q) => html`<${Count} of=${scheduledCount(q)} />` },
+    { name: "Scheduled", rank: 2, number: true, by: (q) => q.scheduled_for_later, cell: (q) => html`<${Count} of=${q.scheduled_for_later} />` },
     count("In flight", "checked_out", 2),
     {
       name: "Dead",
@@ -116,7 +113,7 @@ export function Queue({ vhost, name }) {
     return html`<${Heading} title=${name} /><${RequestStatus} fault=${fault} />`;
   first.current ??= (STATES.find(([id]) => queue[id]) ?? STATES[0])[0];
   const state = query.get("state") ?? first.current;
-  const waiting = (queue.set_aside ?? []).map((own) => ({
+  const waiting = queue.set_aside.map((own) => ({
     ...everywhere.find((each) => each.task === own.task && each.state === own.state),
     ...own,
     fails_ms: queue.consumers ? own.fails_ms : null,
@@ -154,7 +151,7 @@ export function Queue({ vhost, name }) {
       label="Messages by state"
       of=${[
         ...STATES.filter(([id]) => id !== "departing" || queue[id] || state === id).map(([id, text]) => [id, id === "scheduled" && setAsideCount(queue) ? "Scheduled or set aside" : text, queue[id]]),
-        ...(queue.keys != null || state === "keys" ? [["keys", "Fairness keys", queue.keys ?? 0]] : []),
+        ...(queue.keys != null || state === "keys" ? [["keys", "Fairness keys", queue.keys]] : []),
       ]}
       chosen=${state}
       choose=${(id) => setFields({ state: id })}

@@ -124,7 +124,7 @@ function resultOf({ last, fault, runs: [run] = [last] }) {
 function Result({ entry, vhost }) {
   if (entry.error) return html`<div class="lines"><span class="word critical">unreadable</span><span class="faint"><${Name} of=${entry.error} /></span></div>`;
   const [state, why] = resultOf(entry);
-  const [run, ...earlier] = entry.runs ?? [entry.last]; // a node of 0.3.0 has only the last task
+  const [run, ...earlier] = entry.runs;
   return html`<div class="lines">
     <span class="job-runs">
       ${state ? html`<a href=${runLink(vhost, run)}><${StateBadge} of=${state} /></a>` : why && html`<span class="word critical">not sent</span>`}

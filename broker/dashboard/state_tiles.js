@@ -9,7 +9,7 @@ import { StateCount } from "./task_counts.js";
 const LIVE = ["running", "queued", "scheduled", "retrying"];
 const FINISHED = ["failed", "succeeded"];
 
-/** counts: the result of `useTaskCounts`. The row is hidden if the node cannot count tasks. */
+/** counts: the result of `useTaskCounts`. The row is hidden if the node rejects the request. */
 export function StateTiles({ counts: { data, fault }, vhost, since }) {
   const tile = (state, period, fields) => html`<a key=${state} href=${linkTo(["tasks"], { state, vhost, ...fields })}>
     <span class="label"><${StateIcon} of=${state} />${state}</span>

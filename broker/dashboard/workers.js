@@ -45,7 +45,7 @@ export function Workers() {
         ${info.running > TASKS && html`<span class="faint">and ${exact(info.running - TASKS)} more</span>`}
         ${!info.running && html`<span class="faint">idle</span>`}
       </div>`
-    : html`<span class="faint" title="The worker has just started or runs an older version of RaftMQ.">not reported</span>`;
+    : html`<span class="faint" title="The worker has just started.">not reported</span>`;
   const title = ({ name, place, sessions }) => {
     const own = sessions.findLast((each) => each.info.worker === name);
     const isShared = own && data.some((each) => each.info.worker === name && each.connected && each !== own);

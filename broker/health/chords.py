@@ -16,7 +16,7 @@ from broker.wire.status import age_text, count_text, excerpt
     lasts="1m",
 )
 def _check_stalled_chords(seen: CheckInput) -> CheckResults:
-    # During an upgrade, several nodes can report the same shard.
+    # After a leader change, several nodes can report the same shard.
     by_shard = {each.shard: each for signs in seen.signs.values() for each in signs.stalled_chords}
     if not by_shard:
         return

@@ -92,9 +92,8 @@ def _check_stopped_time(seen: CheckInput) -> CheckResults:
             f"({age_text(stopped.left_ms / 1000)}), because a clock was ahead or that of node "
             f"{node} is behind. Until then, ETAs and retries that are due earlier wait in "
             "workers instead of queues, and expiry, deduplication windows, debouncing and lock "
-            "delays are suspended"
+            "delays are suspended."
         )
-        text += ", as are rate limits and holds." if stopped.stops_rates else "."
         yield WARNING, text, "/cluster/members"
 
 
@@ -111,7 +110,7 @@ def _check_clock_skew(seen: CheckInput) -> CheckResults:
         for node, signs in seen.signs.items()
         for peer, ms in signs.clocks_ahead_ms.items()
     }
-    for pair in seen.measured.pairs:  # more precise, and also available from nodes up to 0.3.0
+    for pair in seen.measured.pairs:  # more precise
         one, other = pair.nodes
         lags[one, other], lags[other, one] = pair.clocks_apart_ms, -pair.clocks_apart_ms
     for (behind, ahead), ms in sorted(lags.items()):

@@ -1,7 +1,7 @@
 """Chooses the manual's section for a warning whose check covers several causes.
 
-The cause is recognized by a phrase, because the text is all that a stored webhook event or a node
-of an earlier version provides. The incident tests fail if one of these phrases is reworded.
+The cause is recognized by a phrase, because the text is all that a stored webhook event provides.
+The incident tests fail if one of these phrases is reworded.
 """
 
 from typing import Final

@@ -245,21 +245,3 @@ def test_hidden_tab_stops_polling(open_page: Open) -> None:
     assert asked == []
     page.evaluate("delete document.hidden; document.dispatchEvent(new Event('visibilitychange'))")
     eventually(lambda: page.wait_for_timeout(100) or asked, 5.0, "the page asks again")
-
-
-def test_scheduled_count_is_shown_when_0_2_0_node_answers(open_page: Open, client: Client) -> None:
-    def without_field(route) -> None:
-        response = route.fetch()
-        route.fulfill(response=response, body=response.text().replace("scheduled_for_later", "_"))
-
-    client.declare_queue("upgraded")
-    publish(client, "upgraded", 37, not_before_ms=int(time.time() * 1000) + 3_600_000)
-    page = open_page("#/cluster")
-    page.route(re.compile(r":\d+/(overview|queues)(\?|$)"), without_field)
-    page.reload()
-    go(page, "#/")
-    page.locator(".large .facts div", has_text=re.compile("^Scheduled37$")).wait_for()
-    go(page, "#/queues")
-    page.get_by_role("row", name="upgraded").get_by_role("cell", name="37", exact=True).wait_for()
-    page.unroute_all(behavior="wait")
-    client.delete_queue("upgraded")

@@ -220,10 +220,7 @@ def extent_text(size: HistorySize) -> str:
     if not size.keep_ms:
         return HISTORY_DISABLED
     if size.oldest_ms is None:
-        return (
-            "runs are recorded when tasks finish, provided that the workers use this version of "
-            "RaftMQ"
-        )
+        return "runs are recorded when tasks finish"
     if runs := _deletion_text(size, size.runs_since_ms):
         return f"the history covers all tasks that finished since {runs}"
     return f"the history covers tasks that finished since {timestamp_text(size.oldest_ms)}"

@@ -182,7 +182,7 @@ class ResumeTask(Action):
         return f"task '{printable(found.task)}'{pace}, with {calls} set aside"
 
     def _resolve(self, client: Client) -> TaskResumed:
-        names = {each.name for each in task_pauses(client) if each.vhost == client.address.vhost}
+        names = {each.name for each in client.paused_tasks() if each.vhost == client.address.vhost}
         waiting = _waiting_tasks(client)
         if not (task := full_task_name(self.name, names)):
             detail = _suggestion(self.name, names)
@@ -315,7 +315,7 @@ def _waiting_tasks(client: Client, *, needs_all: bool = False) -> list[WaitingTa
     queues = own_queues(client, having="set_aside")
     if needs_all and (count := sum(each.is_uncounted for each in queues)):
         raise Unavailable(f"no leader has reported the tasks in {count_text(count, 'queue')}")
-    every = waiting_tasks(queues, task_pauses(client))
+    every = waiting_tasks(queues, client.paused_tasks())
     return [each for each in every if each.vhost == client.address.vhost]
 
 

@@ -132,8 +132,7 @@ class RunFilters(Action, kw_only=True):
     def selects_task(self, name: str) -> bool:
         """Return whether a task name in the search results satisfies the `exact_task` filter.
 
-        Nodes treat the name as a pattern, so they may also return other tasks. Filtering those out
-        in the client works with nodes of every version.
+        Nodes treat the name as a pattern, so they may also return other tasks.
         """
         return self.exact_task in ("", name)
 

@@ -55,11 +55,10 @@ def worker_name(session: SessionStatus) -> str:
 def ask_worker(client: Client, session: SessionStatus, request: WorkerRequest) -> WorkerReply:
     """Send a request, and raise `PreconditionFailed` unless the worker accepts it."""
     worker, inbox = f"worker {excerpt(worker_name(session))}", session.info.get("inbox")
-    too_old = f"{worker} does not accept this request: it runs an earlier version of RaftMQ"
     if not session.connected:
         raise PreconditionFailed(f"{worker} is disconnected")
     if not isinstance(inbox, str):
-        raise PreconditionFailed(f"{too_old}, or has only just connected")
+        raise PreconditionFailed(f"{worker} has only just connected: try again")
     is_change = request.verb in (wire.TERMINATE, *wire.CHANGES) and not request.dry_run
     results, timeout = client.results, 2 * REPLY_S if is_change else REPLY_S
     with closing(results.watcher()) as watcher:
@@ -78,6 +77,4 @@ def ask_worker(client: Client, session: SessionStatus, request: WorkerRequest) -
         raise PreconditionFailed(f"{worker} sent an invalid reply: {error}") from None
     if reply.error:
         raise PreconditionFailed(f"{worker}: {excerpt(reply.error, 500)}")
-    if not (request.task_id or reply.is_running):  # it took the request for one about a task
-        raise PreconditionFailed(too_old)
     return reply

@@ -230,13 +230,10 @@ class Channel:
             has_begun: True if `begin` was called, in which case this call replaces `end`.
 
         Raises:
-            InvalidArgument: `delivery.message.may_hold` is false.
+            InvalidArgument: The message was fetched with `get`.
         """
         if not delivery.message.may_hold:
-            raise InvalidArgument(
-                "cannot put the key on hold: the message was fetched with get, or a node runs an "
-                "earlier version of RaftMQ"
-            )
+            raise InvalidArgument("cannot put the key on hold: the message was fetched with get")
         self._checked_io().submit(
             self._consuming.hold, delivery, checked_hold_ms(seconds), has_begun
         )

@@ -30,7 +30,7 @@ class QueueHistoryCalls(Session):
 
         Raises:
             NotFound: If the queue does not exist.
-            PreconditionFailed: If the queue is temporary, or a node runs an earlier version.
+            PreconditionFailed: If the queue is temporary.
             InvalidArgument: If the step is invalid or the period has more than 400 steps.
         """
         if queue is not None:

@@ -81,9 +81,6 @@ class KeyCalls(Session):
 
         The key must not be "". Messages that are published after the purge starts are kept. The
         purge takes many requests if the backlog is large, and `timeout` applies to each.
-
-        Raises:
-            PreconditionFailed: A node's version does not support this operation.
         """
         steps = self.purge_key_steps(queue, key, timeout=timeout)
         return sum(step.ready + step.scheduled + step.set_aside for step in steps)

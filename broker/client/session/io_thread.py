@@ -29,7 +29,7 @@ from typing import Any
 import zmq
 
 from broker.client.session.calls import Call, NoSignal, PublishGroup
-from broker.client.session.core import SessionCore
+from broker.client.session.core import SessionCore, why_too_old
 from broker.client.session.dialer import Dialer
 from broker.client.session.former_link import FormerLink
 from broker.client.session.lease_clock import lease_clock
@@ -47,10 +47,11 @@ from broker.errors import (
     ConnectFailed,
     ConnectStage,
     DeadlineExceeded,
+    NotAllowed,
     RaftMQError,
     Unavailable,
 )
-from broker.protocol import ProtocolError, decode_answers, encode_operations
+from broker.protocol import AnyAnswer, ProtocolError, Welcome, decode_answers, encode_operations
 from broker.system.background import report_failure, reporting_failure
 from broker.system.host_names import RESOLVER, Resolver
 from broker.system.native_threads import after_fork
@@ -483,13 +484,16 @@ class IoThread:
         if core.unanswered and now < ends:
             return False
         if link is not None and core.in_service:
-            link.send(encode_operations(core.floor, [core.goodbye()]))
-            self._place.end_turn()
-            link.close(linger_ms=GOODBYE_LINGER_MS)
-            self._link = None
+            self._say_goodbye(link)
         elif core.session and now < ends:
             return False  # disconnected; wait for a new link on which to send `Goodbye`
         return True
+
+    def _say_goodbye(self, link: Link) -> None:
+        link.send(encode_operations(self.core.floor, [self.core.goodbye()]))
+        self._place.end_turn()
+        link.close(linger_ms=GOODBYE_LINGER_MS)
+        self._link = None
 
     def _end(self, error: RaftMQError) -> None:
         """Fail the session, wake all waiting callers and close the links."""
@@ -610,6 +614,8 @@ class IoThread:
                     f"{link.node} is not a client port, or runs an incompatible version: {error}",
                 )
                 return
+            if not was_in_service:
+                self._check_version(link, answers)
             core.receive(answers)
             if core.in_service and not was_in_service:
                 self._on_welcome(link)
@@ -640,6 +646,13 @@ class IoThread:
             self._refused_only = False
             may_answer = link.is_unanswered and link.is_delayed
             self._drop_link(now, self._timeout_reason(link, now), keeps_open=may_answer)
+
+    def _check_version(self, link: Link, answers: list[AnyAnswer]) -> None:
+        """Raise `NotAllowed` if the cluster is too old, and close the session that it opened."""
+        for answer in answers:
+            if type(answer) is Welcome and (why := why_too_old(answer)):
+                self._say_goodbye(link)
+                raise NotAllowed(why)
 
     def _delay_deadline(self, link: Link) -> int:
         """Return the deadline for a link that is still resolving its host or negotiating TLS.

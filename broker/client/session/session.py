@@ -217,9 +217,9 @@ class Session:
         Args:
             what: "queues", "sessions", "status", "caches", "exchanges", "bindings" or "policies".
             **arguments: Filters. The last three kinds accept `vhost`, and "bindings" also accepts
-                the source `exchange` and the destination `queue`. From 0.4.0, nodes also filter
-                "queues" by `vhost`, `name` and `having`, which is "messages", "checked_out",
-                "scheduled", "set_aside" or "keys".
+                the source `exchange` and the destination `queue`. "queues" accepts `vhost`, `name`
+                and `having`, which is "messages", "checked_out", "scheduled", "set_aside" or
+                "keys".
         """
         return self.call(lambda seq: Inspect(seq, what, arguments or None), timeout)
 

@@ -15,13 +15,12 @@ from broker.client.tasks.runs import RunPage, TaskRun, to_task_run
 from broker.client.tasks.stats import TaskNumbers, aggregate_stats
 from broker.errors import InvalidArgument
 from broker.wire import tasks as wire
-from broker.wire.expected_errors import encode_report
 from broker.wire.failure_folding import EXACT_CAUSES_MAX, fold_causes
 from broker.wire.key_runs import CountKeyRuns, FoundKeyRuns
 from broker.wire.live_tasks import LiveFilter, ScannedTasks, ScanTasks, Stage
 from broker.wire.queues import KEPT_QUEUES, TASKS_MAX, FindTasks
 from broker.wire.task_counts import unpack_states
-from broker.wire.task_ends import FAILED_NAMES, KeptMessage, TaskEnd
+from broker.wire.task_ends import FAILED_NAMES, KeptMessage, TaskEnd, encode_end
 from broker.wire.tasks import COARSE_MS, FINE_MS, SPANS_MS, TaskFilter
 
 ALL: Final = TaskFilter()
@@ -35,9 +34,8 @@ type OnProgress = Callable[[int], object]
 class Tasks:
     """Task history and statistics for the client's virtual host. Available as `Client.tasks`.
 
-    Every method may raise the errors documented on `Client`, and `Refused` if a node's version does
-    not support task history. `timeout` is in seconds and applies to each request; None selects the
-    client's default.
+    Every method may raise the errors documented on `Client`. `timeout` is in seconds and applies to
+    each request; None selects the client's default.
     """
 
     def __init__(self, call: Callable[[Build, float | None], Any]) -> None:
@@ -132,11 +130,8 @@ class Tasks:
         """Add a run to the history for a task that was never sent, such as a failed chord's body.
 
         For a run whose worker crashed, `message` is the ID of the task's message in `queue`.
-
-        Raises:
-            PreconditionFailed: A node's version does not support this operation.
         """
-        self._call(_builder(wire.RecordRun, queue, encode_report(end), message), timeout)
+        self._call(_builder(wire.RecordRun, queue, encode_end(end), message), timeout)
 
     def kept(
         self,
@@ -311,9 +306,6 @@ class Tasks:
         """Count the runs in the history by queue and fairness key, and yield each step's totals.
 
         The newest runs are counted first. The arguments are filters, as in `TaskFilter`.
-
-        Raises:
-            PreconditionFailed: A node's version does not support this operation.
         """
         after: tuple[int, ...] | None = ()
         while after is not None:

@@ -83,7 +83,6 @@ def erase_runs(
 
     Raises:
         InvalidArgument: The filter is empty.
-        PreconditionFailed: A node's version does not support erasure.
         DeadlineExceeded: The cluster has stored a part of the erasure, but cannot complete it yet.
     """
     filters = [name for name, value in asdict(wanted).items() if value]
@@ -98,7 +97,7 @@ def erase_runs(
         wider = Phrase(text, embedded=True)
         erasure.add_queues(Phrase(text, embedded=embedded), wider, progress)
         _find_schedule_entries(client, wider, remaining)
-        for step in _search(client, Source.RESULTS, wanted, progress, embedded):
+        for step in _search(client, Source.RESULTS, wanted, progress):
             erasure.add_results(erasure.select(Source.RESULTS, step.found))
             remaining.large_results += step.unsearched.large_results
     else:
@@ -108,7 +107,7 @@ def erase_runs(
     truncated, unreadable = Counter[str](), Counter[str]()
     unreadable_results: dict[str, str] = {}
     for source, add in ((Source.LAST_ERRORS, erasure.add_errors), (Source.RUNS, erasure.add_runs)):
-        for step in _search(client, source, wanted, progress, embedded):
+        for step in _search(client, source, wanted, progress):
             add(erasure.select(source, [each for each in step.found if selects_task(each.task)]))
             truncated.update(step.truncated)
             unreadable.update(step.unsearched.messages)
@@ -165,7 +164,6 @@ def _search(
     source: Source,
     wanted: TaskFilter,
     progress: ProgressReporter,
-    erases_embedded: bool,
 ) -> Iterator[wire.FoundErasable]:
     after: tuple[int, ...] | None = ()
     is_address = "@" in wanted.text
@@ -174,8 +172,6 @@ def _search(
             wire.FindErasable, source=source, filter=wanted, after=after, embedded=is_address
         )
         step = msgspec.convert(client.call(build, None), wire.FoundErasable)
-        if erases_embedded and is_address and not step.embedded:
-            raise PreconditionFailed("upgrade all nodes to erase an address within longer names")
         what = source.name.lower().replace("_", " ")
         progress(f"searching {what}" + (f": {step.left:,} left" if step.left else ""))
         yield step

@@ -14,7 +14,7 @@ def complete_since(size: HistorySize) -> tuple[int, int]:
     """Return the times since which no run, and no failure, has been deleted."""
     if size.runs_since_ms is not None and size.failures_since_ms is not None:
         return size.runs_since_ms, size.failures_since_ms
-    # Earlier releases do not record deletions, but a full history has had some.
+    # A history from before 0.4.0 has no record of deletions, but a full one has had some.
     since_ms = (size.oldest_ms or 0) if size.bytes > THIN_ABOVE * size.bytes_max else 0
     return since_ms, since_ms
 

@@ -39,6 +39,7 @@ from broker.protocol import (
     join_answers,
 )
 from broker.wire.commands import Outcome
+from broker.wire.features import NEWEST
 from tests.support.ports import free_port
 
 
@@ -61,6 +62,7 @@ class Loopback:
         self.watched: list[str] = []
         self.stored: dict[str, list[bytes]] = {}  #: all values stored under each key
         self.enabled = 0  #: the feature level that it reports for its cluster
+        self.levels = {"feature": NEWEST}  #: the feature levels in its `Welcome`
         self.refused_puts = 0  #: number of upcoming result writes to reject
         self._context = zmq.Context()
         self._socket: Any = self._context.socket(zmq.ROUTER)
@@ -118,7 +120,9 @@ class Loopback:
                 self.resumed += bool(op.session)
                 # Like a real node, return the same session to a client that repeats its Hello.
                 session = op.session or self._by_token.setdefault(op.token, self.sessions + 1)
-                answers.append(Welcome(session, op.token, 1, "loop", 1, 5000, 1 << 20, []))
+                answers.append(
+                    Welcome(session, op.token, 1, "loop", 1, 5000, 1 << 20, [], **self.levels)
+                )
                 answers.append(Beat(True, enabled=self.enabled))
             case Goodbye():
                 self.goodbyes += 1

@@ -10,7 +10,6 @@ from broker.health import run_health_checks
 from broker.services.results import stalled_chords
 from broker.services.results.chords import ChordTable
 from broker.task_model.chord_keys import CHORD_KEY, KEY_FIELD
-from broker.wire.features import Release
 from tests.broker.three_nodes import CLIENT, NODES, ThreeNodes, hello
 
 UNCLAIMED = "All parts of chord g finished 6m ago, but no worker has claimed it."
@@ -121,7 +120,7 @@ def test_chord_is_not_named_after_a_key_that_is_not_its_own():
     assert site.warnings() == [UNCLAIMED.replace("chord g", "a chord in shard 1")]
 
 
-def test_followers_report_only_for_an_older_leader():
+def test_followers_do_not_report():
     site = Site()
     site.count("g", "a", "b")
     site.lose_worker()
@@ -129,8 +128,3 @@ def test_followers_report_only_for_an_older_leader():
     leader = site.cluster.leader_of(1)
     followers = [name for name in NODES if name != leader]
     assert site.warnings(followers) == []
-    site = Site(older={leader: Release.V0_4})
-    site.count("g", "a", "b")
-    site.lose_worker()
-    site.skip(360)
-    assert site.cluster.leader_of(1) == leader and site.warnings(followers) == [UNCLAIMED]

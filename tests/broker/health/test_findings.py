@@ -12,7 +12,6 @@ from broker.wire.keys import KeyCount
 from broker.wire.pressure import Gauge
 from broker.wire.set_aside import PausedTask, SetAsideCount
 from broker.wire.status import (
-    LostWorker,
     NodeStatus,
     PeerStatus,
     ShardTasks,
@@ -22,9 +21,6 @@ from broker.wire.status import (
 from tests.broker.health.samples import HEALTHY, QUEUE, SESSION, SHARD
 
 LOW_MEMORY = Gauge(resource="memory", capacity=1 << 30, free=300 << 20, reserve=1, level=1)
-
-
-GONE = LostWorker(worker="w1@web1", program="celery worker", pid="7", host="web1", at_ms=5, lost=3)
 
 
 def test_healthy_cluster_has_no_warnings() -> None:
@@ -147,10 +143,6 @@ def with_peers(**silent_ms: int) -> NodeStatus:
         (replace(HEALTHY, signs=Signs(snapshots_failed=3)), "3 snapshot transfers from node n1"),
         (replace(HEALTHY, signs=Signs(lock_waiters_more=20)), "lock waiters grew by 20"),
         (replace(HEALTHY, signs=Signs(cache_lapses=10)), "cache writes 10 times in 5 minutes"),
-        (
-            replace(HEALTHY, signs=Signs(tasks_lost=3, lost_workers=[GONE])),
-            "3 running tasks were lost with worker w1@web1 in the last hour.",
-        ),
     ],
 )
 def test_each_problem_yields_one_warning(status: NodeStatus, said: str) -> None:

@@ -4,12 +4,10 @@ from collections.abc import Callable
 from functools import partial
 from itertools import count, product
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
 from broker import protocol as p
-from broker.core.sessions.combined_status import Counts, NodeReport
 from broker.errors import Refused
 from broker.health import Finding, run_health_checks
 from broker.health.observations import observe
@@ -336,11 +334,3 @@ def test_webhook_reports_each_limit_of_any_node() -> None:
     found = observe(HEALTHY, signs, 1, {}).warnings
     limits = {key.subject for key in found if key.check == "RaftMQLimitNear"}
     assert limits == {"users", "http_locks"}
-
-
-def test_report_of_earlier_release_causes_no_warning() -> None:
-    fields = Counts.__struct_fields__.index("near_limits")
-    counts = msgspec.structs.astuple(Counts(ready=5))[:fields]
-    (known,) = msgspec.convert([{1: counts}], NodeReport).counts.values()
-    assert (known.ready, known.near_limits, known.failed_growth) == (5, [], 0)
-    assert not run_health_checks(HEALTHY, {"n2": msgspec.convert({"version": "1.0"}, Signs)})

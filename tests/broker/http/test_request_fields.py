@@ -172,9 +172,8 @@ def test_generated_client_may_send_all_defaults(party: AuthCluster) -> None:
 
 
 def test_client_generated_from_the_last_release_may_send_all_defaults(party: AuthCluster) -> None:
-    route = next(route for route in TABLE if route.path == "/history/again")
-    filters = "since until state task queue worker key error cause text task_id root_id group_id"
-    body = dict.fromkeys(filters.split(), "") | {"vhost": "/", "dry_run": False}
+    route = next(route for route in TABLE if route.name == "requeueMessages")
+    body = {"state": "", "ids": [], "limit": 100, "dry_run": False}
     ((_, status, text),) = send_all(party, [Request(route, "", json.dumps(body))])
     assert status == 200, text
 

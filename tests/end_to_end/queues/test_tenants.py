@@ -10,9 +10,7 @@ from click.testing import CliRunner
 from broker.actions import key_purge, key_stats, shared_searches
 from broker.cli import cli
 from broker.client import Client, Content, TaskFilter, erase_runs
-from broker.errors import PreconditionFailed
 from broker.protocol import task_key
-from broker.wire.features import Release
 from broker.wire.queues import ENDS_TASKS
 from broker.wire.task_ends import EndState
 from tests.end_to_end.http_calls import call, done
@@ -89,16 +87,6 @@ def test_long_purge_request_returns_cursor(client: Client, monkeypatch: pytest.M
     fill(client, "long", {"acme": 1})
     rest = key_purge.PurgeKey(name="long", key="acme", after=first.next).act(client)
     assert (first.done, rest.done, rest.next) == (250, 50, None)
-
-
-def test_older_node_rejects_purge_and_statistics(client: Client) -> None:
-    fill(client, "older", {"acme": 2})
-    client.io_thread(None).core.feature = Release.V0_2_PREVIEW
-    with pytest.raises(PreconditionFailed, match="earlier version"):
-        client.purge_key("older", "acme")
-    with pytest.raises(PreconditionFailed, match="earlier version"):
-        key_stats.ShowKeyStats(queue="older").act(client)
-    assert [each.ready for each in client.queue_keys("older").keys] == [2]
 
 
 def test_stats_combine_backlog_and_history(single: Cluster, client: Client) -> None:

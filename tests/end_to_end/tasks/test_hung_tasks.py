@@ -117,11 +117,11 @@ def test_solo_worker_responds_while_its_task_blocks_it(cluster, shop):
         worker.kill()
 
 
-def test_worker_of_earlier_release_is_named_without_waiting(cluster):
-    with Client(cluster.url) as earlier:
-        earlier.describe({"worker": "old@host", "tasks": [["7", TASK, 0]], "hung": "?"})
-        assert "old@host does not accept this request" in error_of(cluster, "task stack 7")
-        assert "old@host" not in warnings(cluster)
+def test_worker_without_inbox_is_named_without_waiting(cluster):
+    with Client(cluster.url) as worker:
+        worker.describe({"worker": "new@host", "tasks": [["7", TASK, 0]], "hung": "?"})
+        assert "new@host has only just connected" in error_of(cluster, "task stack 7")
+        assert "new@host" not in warnings(cluster)
 
 
 @pytest.mark.long

@@ -10,7 +10,7 @@ import celery
 import pytest
 
 from broker.client import Client, TaskFilter
-from broker.wire.running_tasks import INBOX_KEY, REPLY_KEY
+from broker.wire.running_tasks import INBOX_KEY
 from tests.end_to_end.http_calls import call, done
 from tests.end_to_end.operations import audit_log, error_of, run
 from tests.support.celery_worker import Worker, lines_of
@@ -226,17 +226,6 @@ def test_workers_with_one_odd_name_are_chosen_by_session(cluster):
         text = run(cluster, f"worker show '{name}' --session {first.session}")
         assert "earlier version" in text and "\x1b" not in text
         assert "is invalid" in error_of(cluster, f"worker show '{name}' --session {second.session}")
-
-
-def test_change_that_an_older_worker_ignores_is_an_error(cluster):
-    with ThreadPoolExecutor(1) as threads, Client(cluster.url) as older:
-        older.describe({"worker": "older@test", "inbox": "older"})
-        asked = threads.submit(call, cluster.nodes[0], "POST", "/workers/older@test/shutdown", {})
-        request = eventually(lambda: older.results.get(INBOX_KEY + "older"), SOON_S, "the request")
-        # Version 0.2 takes every request for one about a task.
-        older.results.put(REPLY_KEY + json.loads(request)["id"], b'{"is_running": false}')
-        status, answer = asked.result()
-    assert status == 409 and "earlier version" in answer["error"]
 
 
 @pytest.mark.long

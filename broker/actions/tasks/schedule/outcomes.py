@@ -16,7 +16,6 @@ from broker.client.schedules import RUNS_KEPT, SAMPLES_KEPT, SentRun
 from broker.client.session.checks import chunked
 from broker.client.tasks.gaps import complete_since
 from broker.client.tasks.workflow_outcomes import unfinished_roots
-from broker.errors import PreconditionFailed
 from broker.health.task_checks import IN_A_ROW
 from broker.wire.base import convert_struct
 from broker.wire.tasks import ROOTS_MAX
@@ -44,7 +43,7 @@ def reported_failure(entry: EntryView) -> JobRun | None:
     streak = list(takewhile(lambda run: run.state not in _END_OF_STREAK, entry.runs))
     failed = [run for run in streak if run.state in _FAILED]
     if not _is_frequent(entry) or (len(entry.runs) == 1 and entry.count >= IN_A_ROW):
-        needed = 1  # a fixed task ID, or a scheduler before 0.4.0, leaves only the last run
+        needed = 1  # a fixed task ID leaves only the last run
     elif len(streak) == len(entry.runs) >= RUNS_KEPT:
         needed = IN_A_ROW - 1  # unfinished runs have displaced the earlier failures
     else:
@@ -101,20 +100,16 @@ class OutcomeReader:
             and each.runs[1].state in _FAILED
         ]
         for batch in chunked(recovered, ROOTS_MAX):
-            roots, is_complete = self._scan([each.runs[0].task_id for each in batch])
+            roots, is_complete = unfinished_roots(
+                self._client, [each.runs[0].task_id for each in batch]
+            )
             for each in batch:
                 if each.runs[0].task_id in roots or not is_complete:
                     each.runs[0] = replace(each.runs[0], state=RunState.UNFINISHED)
 
-    def _scan(self, among: Sequence[str] = ()) -> tuple[set[str], bool]:
-        try:
-            return unfinished_roots(self._client, among)
-        except PreconditionFailed:  # the nodes of the first releases cannot list tasks
-            return set(), False
-
     @cached_property
     def _unfinished(self) -> set[str]:
-        roots, self.has_read_queues = self._scan()
+        roots, self.has_read_queues = unfinished_roots(self._client)
         return roots
 
     def _check(self, runs: list[JobRun]) -> list[JobRun]:

@@ -174,8 +174,7 @@ class ScheduleReader:
         if holder is not None and not is_current and holder.held_ms > LATE_MS:
             shown = "the previous scheduler's entries are" if description else "none are"
             self._limits.note_gap(
-                f"The active scheduler for {name} has not published its entries, so "
-                f"{shown} shown. The active scheduler may be running an earlier version."
+                f"The active scheduler for {name} has not published its entries, so {shown} shown."
             )
         if description is None:
             return []

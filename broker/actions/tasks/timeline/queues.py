@@ -23,7 +23,7 @@ from broker.client.queues.selection import messages_by_id
 from broker.client.queues.statuses import own_queues
 from broker.client.tasks.kept import lost_pages
 from broker.client.tasks.status_context import StatusContext
-from broker.errors import NotFound, PreconditionFailed
+from broker.errors import NotFound
 from broker.wire.live_tasks import ROWS_MAX, LiveFilter, LiveTask, Stage
 from broker.wire.queues import PREVIEW_MAX, MessageView
 from broker.wire.status import QueueContent, QueueStatus, count_text
@@ -194,7 +194,7 @@ class QueueReader:
         ids: list[int] = []
         after: tuple[int, ...] | None = ()
         before = self._headers_left
-        with suppress(NotFound, PreconditionFailed):  # a deleted queue, or nodes before 0.2.0
+        with suppress(NotFound):  # a deleted queue
             while after is not None:
                 if self._headers_left <= 0 or len(ids) > ROWS_MAX or time.monotonic() >= ends:
                     return None

@@ -34,9 +34,8 @@ from broker.protocol import (
 )
 from broker.protocol import Delivery as DeliveryAnswer
 from broker.wire.commands import Outcome
-from broker.wire.erasure import EraseRuns
 from broker.wire.features import Release
-from broker.wire.tasks import RecordRun
+from broker.wire.live_tasks import ScanChords
 
 
 class CoreHarness:
@@ -435,18 +434,17 @@ def test_large_payloads_get_separate_frames(scene: CoreHarness) -> None:
     assert frames == [1, 1, 1]
 
 
-@pytest.mark.parametrize(("kind", "fields"), [(RecordRun, ("q", b"")), (EraseRuns, ((), ()))])
-def test_operation_fails_after_move_to_node_that_cannot_decode_it(kind, fields) -> None:
+def test_operation_fails_after_move_to_node_that_cannot_decode_it() -> None:
     scene, call = CoreHarness(), Call()
 
     def welcome(node: str, feature: int) -> Welcome:
         return Welcome(7, b"t", 1, node, 1, 5000, 1000, [], feature=feature)
 
-    scene.exchange(welcome("new", Release.V0_2))
-    scene.core.sender.send(lambda seq: kind(seq, *fields), call=call)
+    scene.exchange(welcome("new", Release.V0_6))
+    scene.core.sender.send(lambda seq: ScanChords(seq), call=call)
     scene.publish()
-    assert list(map(type, scene.exchange())) == [kind, Publish]
-    assert list(map(type, scene.exchange(welcome("old", Release.V0_2_PREVIEW)))) == [Publish]
+    assert list(map(type, scene.exchange())) == [ScanChords, Publish]
+    assert list(map(type, scene.exchange(welcome("old", Release.V0_5)))) == [Publish]
     assert isinstance(call.error, PreconditionFailed) and scene.core.error is None
 
 

@@ -12,8 +12,9 @@ import pytest
 from broker.client import Client
 from broker.client.session import io_thread
 from broker.client.session.thread_gate import GateTicket
-from broker.errors import ConnectFailed, DeadlineExceeded
+from broker.errors import ConnectFailed, DeadlineExceeded, NotAllowed
 from broker.protocol import AnyAnswer, Denied
+from broker.wire.features import OLDEST_PEER
 from broker.wire.zmtp import encode_handshake
 from tests.broker.client.loopback import Loopback
 from tests.broker.client.session.support import give_up_after
@@ -166,3 +167,20 @@ def test_busy_tls_node_can_answer_while_next_is_tried(
             cluster.resume(first)
             opened.result()
         client.close()
+
+
+@pytest.mark.parametrize(
+    "levels",
+    [{}, {"feature": OLDEST_PEER - 1}, {"feature": OLDEST_PEER, "enabled": OLDEST_PEER - 1}],
+    ids=["first release", "older node", "older peers"],
+)
+def test_cluster_that_is_too_old_is_refused_until_it_is_upgraded(levels: dict[str, int]) -> None:
+    with Loopback() as node:
+        node.levels, client = levels, Client(node.url)
+        with pytest.raises(NotAllowed, match=f"upgrade all nodes to {OLDEST_PEER.version}"):
+            client.publish(b"", routing_key="work")
+        eventually(lambda: node.goodbyes == 1, WAIT_S, "the session to be closed")
+        assert (node.sessions, node.published) == (1, [])
+        node.levels = {"feature": OLDEST_PEER, "enabled": OLDEST_PEER}
+        with client:
+            client.publish(b"", routing_key="work")
