@@ -18,15 +18,15 @@ from broker.protocol import (
     Confirmed,
     Consume,
     DeclareQueue,
-    Delivery,
     Denied,
     Fetched,
+    FetchMessage,
     FindTasks,
-    Get,
     GetResults,
     Goodbye,
     Hello,
     Inspect,
+    MessageDelivery,
     Publish,
     PutResult,
     RefusedAnswer,
@@ -150,7 +150,7 @@ class Loopback:
                     if op.outcome == Outcome.ACK:
                         self.settled.append(id)
                 answers.append(Confirmed((op.seq,)))
-            case Get():
+            case FetchMessage():
                 ready = self._queues.get(op.queue)
                 if ready:
                     self._ids += 1
@@ -194,4 +194,4 @@ class Loopback:
                 consumer[3] += 1
                 self._held[self._ids] = consumer
                 body = ready.popleft()
-                answers.append(Delivery(1, 1, id, 1, self._ids, 1, "", queue, 0, body))
+                answers.append(MessageDelivery(1, 1, id, 1, self._ids, 1, "", queue, 0, body))

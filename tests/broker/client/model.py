@@ -22,19 +22,20 @@ from broker.core.shard.machine import ShardMachine
 from broker.protocol import (
     AnyAnswer,
     AnyOperation,
+    AttachSession,
     Cancel,
     Cancelled,
     Confirmed,
     Consume,
+    CreditConsumer,
     Fetched,
-    Get,
-    Held,
+    FetchMessage,
+    MessageDelivery,
     Publish,
     RefusedAnswer,
     Replied,
     Resync,
     SettleMessages,
-    SetWindow,
     Welcome,
     decode_answers,
     decode_operations,
@@ -42,7 +43,6 @@ from broker.protocol import (
     encode_operations,
     join_answers,
 )
-from broker.protocol import Delivery as DeliveryAnswer
 from broker.server.services import MACHINES
 from broker.services.queues.machine import QueueMachine
 from broker.wire import commands as cmd
@@ -88,7 +88,7 @@ class Shard:
                 body = self.bodies[effect.id]
                 queues = self.machine[QueueMachine].view
                 has_backlog, may_buffer = queues.read_ahead_hints(effect.queue, effect.id)
-                return DeliveryAnswer(
+                return MessageDelivery(
                     self.number,
                     self.term,
                     effect.consumer,
@@ -224,19 +224,19 @@ class Broker:
                 command = cmd.Subscribe(
                     SESSION, op.seq, floor, op.consumer, self.uid(number), op.window
                 )
-            case Get():
+            case FetchMessage():
                 number = int(op.queue[1:])
                 command = cmd.Fetch(SESSION, op.seq, floor, self.uid(number))
             case Cancel():
                 number = op.shard - 1
                 command = cmd.Unsubscribe(SESSION, op.seq, floor, op.consumer)
-            case SetWindow():
+            case CreditConsumer():
                 number = op.shard - 1
                 command = cmd.Credit(SESSION, op.seq, floor, op.consumer, op.window)
             case SettleMessages():
                 number = op.shard - 1
                 command = cmd.Settle(SESSION, op.seq, floor, op.queue, op.outcome, op.ids)
-            case Held():
+            case AttachSession():
                 number = op.shard - 1
                 command = cmd.Attach(SESSION, op.seq, floor, op.held, op.consumers)
             case _:
@@ -260,10 +260,10 @@ class Broker:
     @staticmethod
     def _numbered(answer: AnyAnswer, number: int) -> AnyAnswer:
         """Set the shard number in a delivery to the 1-based number that its machine uses."""
-        if isinstance(answer, DeliveryAnswer):
-            fields = [getattr(answer, name) for name in DeliveryAnswer.__struct_fields__]
+        if isinstance(answer, MessageDelivery):
+            fields = [getattr(answer, name) for name in MessageDelivery.__struct_fields__]
             fields[0] = number + 1
-            return DeliveryAnswer(*fields)
+            return MessageDelivery(*fields)
         if isinstance(answer, Fetched):
             fields = [getattr(answer, name) for name in Fetched.__struct_fields__]
             fields[1] = number + 1

@@ -18,21 +18,21 @@ from broker.protocol import (
     MEMORY_SHARD,
     AnyAnswer,
     AnyOperation,
+    AttachSession,
     Beat,
     Cancel,
     Confirmed,
     Consume,
+    CreditConsumer,
     Denied,
-    Held,
+    MessageDelivery,
     Publish,
     RefusedAnswer,
     Replied,
     Resync,
     SettleMessages,
-    SetWindow,
     Welcome,
 )
-from broker.protocol import Delivery as DeliveryAnswer
 from broker.wire.commands import Outcome
 from broker.wire.features import Release
 from broker.wire.live_tasks import ScanChords
@@ -71,8 +71,8 @@ class CoreHarness:
 
     def deliver(
         self, id: int, *, term: int = 1, count: int = 1, shard: int = 3, token: int = 0
-    ) -> DeliveryAnswer:
-        return DeliveryAnswer(shard, term, 1, 9, id, count, "", "q", 0, b"x", token or id)
+    ) -> MessageDelivery:
+        return MessageDelivery(shard, term, 1, 9, id, count, "", "q", 0, b"x", token or id)
 
     def take_deliveries(self) -> list[Delivery]:
         found = [event for event in self.core.consuming.events.queue if isinstance(event, Delivery)]
@@ -123,13 +123,13 @@ def test_reconnect_resends_operations_before_reporting_held_messages(scene: Core
     assert scene.core.hello().session == 7
     scene.welcome("b")
     publishes = scene.exchange()
-    assert [type(op) for op in publishes] == [Publish, Publish, Held]
-    assert publishes[-1] == Held(4, 3, ((9, 50),), (1,))
+    assert [type(op) for op in publishes] == [Publish, Publish, AttachSession]
+    assert publishes[-1] == AttachSession(4, 3, ((9, 50),), (1,))
 
 
 def test_deliveries_from_former_term_are_ignored(scene: CoreHarness) -> None:
     scene.consumer()
-    assert scene.exchange(Resync(3, 5)) == [Held(2, 3, (), (1,))]
+    assert scene.exchange(Resync(3, 5)) == [AttachSession(2, 3, (), (1,))]
     scene.exchange(scene.deliver(50, term=4))
     assert scene.take_deliveries() == []
     scene.exchange(scene.deliver(50, term=5), Confirmed((2,)))
@@ -152,7 +152,7 @@ def test_deliveries_lost_in_failover_precede_new_ones(
     scene.exchange(scene.deliver(50))
     scene.core.consuming.settle(scene.take_deliveries(), Outcome.ACK)
     # 51 and 52 are lost. The settlement frees a slot, so 53 arrives before they are resent.
-    assert [type(op) for op in scene.exchange(Resync(3, 2))] == [SettleMessages, Held]
+    assert [type(op) for op in scene.exchange(Resync(3, 2))] == [SettleMessages, AttachSession]
     assert scene.exchange(scene.deliver(53, term=2), Confirmed((2,))) == []
     assert scene.got() == []
     lost = (scene.deliver(51, term=2), scene.deliver(52, term=2))
@@ -165,7 +165,7 @@ def test_deliveries_lost_in_reconnect_precede_new_ones(scene: CoreHarness) -> No
     scene.core.link_lost()
     scene.core.hello()
     welcome = Welcome(7, b"t", 2, "b", 1, 5000, 1000, [])
-    assert scene.exchange(welcome, scene.deliver(52)) == [Held(2, 3, ((9, 52),), (1,))]
+    assert scene.exchange(welcome, scene.deliver(52)) == [AttachSession(2, 3, ((9, 52),), (1,))]
     assert scene.exchange(scene.deliver(53)) == []
     assert scene.got() == []
     scene.exchange(scene.deliver(51), Confirmed((2,)))
@@ -174,9 +174,9 @@ def test_deliveries_lost_in_reconnect_precede_new_ones(scene: CoreHarness) -> No
 
 def test_second_gap_in_deliveries_triggers_another_query(scene: CoreHarness) -> None:
     scene.consumer()
-    assert scene.exchange(Resync(3, 2)) == [Held(2, 3, (), (1,))]
+    assert scene.exchange(Resync(3, 2)) == [AttachSession(2, 3, (), (1,))]
     said = scene.exchange(scene.deliver(52, term=2), Resync(3, 2), Confirmed((2,)))
-    assert said == [Held(3, 3, ((9, 52),), (1,))]
+    assert said == [AttachSession(3, 3, ((9, 52),), (1,))]
     assert scene.got() == []
     scene.exchange(scene.deliver(51, term=2), Confirmed((3,)))
     assert scene.got() == [51, 52]
@@ -184,11 +184,11 @@ def test_second_gap_in_deliveries_triggers_another_query(scene: CoreHarness) -> 
 
 def test_gap_stays_open_while_the_leader_resends_in_parts(scene: CoreHarness) -> None:
     scene.consumer()
-    assert scene.exchange(Resync(3, 2)) == [Held(2, 3, (), (1,))]
+    assert scene.exchange(Resync(3, 2)) == [AttachSession(2, 3, (), (1,))]
     first = (scene.deliver(53, term=2), scene.deliver(51, term=2))
     assert scene.exchange(*first, Replied(2, "incomplete"), Confirmed((2,))) == []
     assert scene.got() == []
-    assert scene.exchange(Resync(3, 2)) == [Held(3, 3, ((9, 53), (9, 51)), (1,))]
+    assert scene.exchange(Resync(3, 2)) == [AttachSession(3, 3, ((9, 53), (9, 51)), (1,))]
     scene.exchange(scene.deliver(52, term=2), Confirmed((3,)))
     assert scene.got() == [51, 52, 53]
 
@@ -196,7 +196,9 @@ def test_gap_stays_open_while_the_leader_resends_in_parts(scene: CoreHarness) ->
 def test_delivery_in_new_term_reveals_gap_before_resync(scene: CoreHarness) -> None:
     scene.consumer()
     scene.exchange(scene.deliver(50))
-    assert scene.exchange(scene.deliver(52, term=2)) == [Held(2, 3, ((9, 50), (9, 52)), (1,))]
+    assert scene.exchange(scene.deliver(52, term=2)) == [
+        AttachSession(2, 3, ((9, 50), (9, 52)), (1,))
+    ]
     scene.exchange(scene.deliver(51, term=2), Confirmed((2,)))
     assert scene.got() == [50, 51, 52]
 
@@ -209,14 +211,14 @@ def test_first_delivery_after_resync_of_another_shard_may_follow_gap(
     scene.consumer(shard=shard)
     assert scene.exchange(Resync(0, 1)) == []
     sent = scene.exchange(scene.deliver(52, shard=shard))
-    assert sent == ([Held(2, shard, ((9, 52),), (1,))] if has_gap else [])
+    assert sent == ([AttachSession(2, shard, ((9, 52),), (1,))] if has_gap else [])
     assert scene.got() == ([] if has_gap else [52])
 
 
 def test_delivery_before_consume_reply_reveals_gap(scene: CoreHarness) -> None:
     scene.core.consuming.consume(Call(), Consumer(1, "q", None, "", scene.window))
     scene.exchange()
-    assert scene.exchange(scene.deliver(52)) == [Held(2, 3, ((9, 52),))]
+    assert scene.exchange(scene.deliver(52)) == [AttachSession(2, 3, ((9, 52),))]
     scene.exchange(scene.deliver(51), Confirmed((2,)))
     assert scene.got() == [51, 52]
 
@@ -272,7 +274,7 @@ def test_redelivery_of_released_message_makes_client_report_held_messages(
     # 51 may be assigned to this session again. Later messages wait until that is clear.
     assert scene.exchange(scene.deliver(51, token=60), scene.deliver(52, token=60)) == []
     said = scene.exchange(Confirmed((release.seq,)))
-    (held,) = [op for op in said if isinstance(op, Held)]
+    (held,) = [op for op in said if isinstance(op, AttachSession)]
     assert held.held == ((9, 50), (9, 52))
     assert scene.got() == []
     scene.exchange(scene.deliver(51, token=60), Confirmed((held.seq,)))
@@ -312,11 +314,11 @@ def test_settlements_are_batched_by_outcome(scene: CoreHarness) -> None:
 def test_newer_window_update_replaces_older_one(scene: CoreHarness) -> None:
     scene.consumer()
     scene.core.consuming.set_prefetch(scene.window, 5)
-    assert scene.exchange() == [SetWindow(2, 3, 1, 5)]
+    assert scene.exchange() == [CreditConsumer(2, 3, 1, 5)]
     scene.core.consuming.set_prefetch(scene.window, 6)
-    assert scene.exchange() == [SetWindow(3, 3, 1, 6)]
+    assert scene.exchange() == [CreditConsumer(3, 3, 1, 6)]
     scene.now_ms = 2_000
-    assert scene.exchange() == [SetWindow(3, 3, 1, 6)]
+    assert scene.exchange() == [CreditConsumer(3, 3, 1, 6)]
     assert scene.core.floor == 3
 
 
@@ -343,7 +345,7 @@ def test_memory_queue_deliveries_do_not_carry_over_to_other_node(scene: CoreHarn
     assert isinstance(consume, Consume)
     assert consume.consumer == consumer.id
     (held,) = scene.exchange(Replied(consume.seq, (MEMORY_SHARD, 9)))
-    assert isinstance(held, Held)
+    assert isinstance(held, AttachSession)
     scene.exchange(scene.deliver(50, term=1, shard=MEMORY_SHARD), Confirmed((held.seq,)))
     (again,) = scene.take_deliveries()
     scene.core.consuming.settle((delivery,), Outcome.ACK)
@@ -379,7 +381,7 @@ def test_memory_queue_consumer_survives_reconnect_to_same_node(scene: CoreHarnes
     scene.consumer(shard=MEMORY_SHARD)
     scene.core.link_lost()
     scene.welcome()
-    assert scene.exchange() == [Held(2, MEMORY_SHARD, (), (1,))]
+    assert scene.exchange() == [AttachSession(2, MEMORY_SHARD, (), (1,))]
 
 
 def test_withdrawn_publish_is_not_resent_and_frees_its_slot(scene: CoreHarness) -> None:
