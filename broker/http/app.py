@@ -36,6 +36,7 @@ from broker.http.dashboard import Handler, add_dashboard, serve_dashboard
 from broker.http.dot_segments import unescape_dot_segments
 from broker.http.endpoints import BODY_BYTES_MAX, OPEN
 from broker.http.known_hosts import KnownHosts
+from broker.http.known_hosts import known_hosts as known_hosts
 from broker.http.malformed_requests import requests_logger
 from broker.http.node_handlers import DOCUMENT, EngineView, LazyOpenApiDocument, NodeHandlers
 from broker.http.openapi import document
