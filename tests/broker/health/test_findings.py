@@ -112,7 +112,10 @@ def with_peers(**silent_ms: int) -> NodeStatus:
             replace(HEALTHY, shards=[replace(SHARD, results=950)]),
             "There are 950 results in shard 1",
         ),
-        (replace(HEALTHY, open_to_everybody="set a password"), "Security is off on node n1"),
+        (
+            replace(HEALTHY, signs=Signs(open_to_everybody="set a password")),
+            "Security is off on node n1",
+        ),
         (replace(HEALTHY, signs=Signs(commit_ms=31.2)), "took 31 ms on average"),
         (replace(HEALTHY, signs=Signs(commit_ms=31.2, write_ms=2.0)), "took 31 ms on average"),
         (replace(HEALTHY, signs=Signs(commit_ms=31.2, write_ms=25.0)), "take 25 ms."),

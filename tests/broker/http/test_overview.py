@@ -117,14 +117,13 @@ def test_overview_shows_only_permitted_vhosts() -> None:
     status = replace(
         HEALTHY,
         queues=[replace(QUEUE, vhost=vhost, parked=2) for vhost in ("/", "shop")],
-        open_to_everybody="set a password",
         ignored_replication_factor=5,
         mutes=[Mute(check, "*", until_ms=1) for check in ("replication_factor", "clock_skew")],
     )
 
     class Told(Nodes):
         def gather(self, what: str, then: Any, only: object = None) -> None:
-            signs = {"n1": Signs(disk_free=0.01)}
+            signs = {"n1": Signs(disk_free=0.01, open_to_everybody="set a password")}
             then(GatheredStatus(lambda: status, NodeReport(signs=signs)))
 
     async def main() -> None:
