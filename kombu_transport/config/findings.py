@@ -9,7 +9,7 @@ from broker.errors import ConfigError
 from broker.wire.status import excerpt, printable
 from kombu_transport.config.rules import Level, Rule
 
-logger = logging.getLogger("kombu_transport.check.findings")  # with the other checks
+logger = logging.getLogger(__name__)
 
 SUBJECTS_SHOWN_MAX: Final = 10
 SUBJECT_CHARS_MAX: Final = 200

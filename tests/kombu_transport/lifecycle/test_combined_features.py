@@ -374,7 +374,7 @@ def test_worker_logs_only_serious_settings(app, start_worker, caplog):
     options = {"deadletter_queue": "lost", "visibility_timeout": 60}
     app.conf.update(broker_transport_options=options, task_default_priority=3)
     app.conf.worker_hijack_root_logger = False
-    caplog.set_level("INFO", "kombu_transport.check")
+    caplog.set_level("INFO", "kombu_transport.config")
     start_worker()
     assert "deadletter_queue" in caplog.text
     assert caplog.text.count("reverse your task priorities") == 1
@@ -384,7 +384,7 @@ def test_worker_logs_only_serious_settings(app, start_worker, caplog):
 @pytest.mark.parametrize(("protocol", "warnings"), [(1, 1), (2, 0)])
 def test_worker_warns_about_protocol_1(app, start_worker, caplog, protocol, warnings):
     app.conf.update(task_protocol=protocol, worker_hijack_root_logger=False)
-    caplog.set_level("WARNING", "kombu_transport.check")
+    caplog.set_level("WARNING", "kombu_transport.config")
     start_worker()
     assert caplog.text.count("need task_protocol=2") == warnings
 
