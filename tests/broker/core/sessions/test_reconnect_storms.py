@@ -18,7 +18,7 @@ from broker.core.sessions.logins import ClientAuth
 from broker.wire.features import NEWEST
 from broker.wire.locks import LockOutcome
 from kombu_transport.channel import LOCKED_S
-from kombu_transport.options import Options
+from kombu_transport.config.options import Options
 from kombu_transport.results.chords import CLAIM_BEYOND_S
 from tests.broker.lock_cluster import LockCluster
 from tests.broker.three_nodes import NODES
