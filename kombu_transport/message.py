@@ -23,7 +23,6 @@ from broker.errors import RaftMQError
 from broker.protocol import UNENCODABLE, Content, DeleteResult, ProtocolError, encode_content
 from broker.task_model.links import link_summary
 from broker.wire.queues import PREVIEW_MAX, Ending
-from broker.wire.unique import UNIQUE
 from kombu_transport.envelope import envelope_options, envelope_priority
 from kombu_transport.errors import BrokerUnavailable, Unsendable
 from kombu_transport.publishing.fairness_key import with_key
@@ -175,10 +174,8 @@ class Message(KombuMessage):
         self.properties[QUEUE_PROPERTY] = self.delivery.queue
         if envelope.sent_ms:
             self.properties[RUN_PROPERTY] = (envelope.sent_ms, envelope.id)
-        if envelope.may_hold and envelope.may_begin and FENCING_TOKEN in self.headers:
+        if envelope.may_begin and FENCING_TOKEN in self.headers:
             self.properties[MAY_HOLD_PROPERTY] = True
-        if self.headers.get(UNIQUE) is not None and not envelope.is_unique:
-            _warn_not_unique()
 
     def ack(self, multiple: bool = False, *args: Any, **options: Any) -> None:
         """Acknowledge the message. In a worker, this waits until the task's outcome is durable."""
@@ -221,14 +218,6 @@ class Message(KombuMessage):
         """Return whether `again` is a redelivery of this running task after a lost session."""
         is_same = self.run_id == again.run_id and self.delivery.queue == again.delivery.queue
         return self.has_begun and is_same
-
-
-@functools.cache
-def _warn_not_unique() -> None:
-    logger.warning(
-        "Unique tasks are not being merged, so every call runs. Upgrade all RaftMQ nodes, and run "
-        "`raftmq cluster finalize` if the upgrade is being held back."
-    )
 
 
 def to_content(

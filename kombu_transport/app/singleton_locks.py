@@ -33,7 +33,6 @@ from broker.errors import (
     LockLost,
     LockTimeout,
     PreconditionFailed,
-    Refused,
     ResourceExhausted,
     Unavailable,
 )
@@ -156,8 +155,6 @@ def _is_uncontested(app: Any, lock: Lock, token: int) -> bool:
             return bool(
                 client.call(lambda seq: VerifyLock(seq, lock.domain, lock.name, token), None)
             )
-        except Refused:  # a rolling upgrade is in progress
-            return False
         except Unavailable:
             if not _pause_in_outage(began):
                 return False

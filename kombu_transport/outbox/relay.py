@@ -226,7 +226,7 @@ class Relay:
                 options[name] = max(0, options[name] - waited_ms)
         if "dedup_id" in options:
             options[SECOND_ID] = _deduplication_id(id)
-        else:  # nodes of earlier releases honor this form too
+        else:
             options |= {"dedup_id": _deduplication_id(id), "dedup_ms": WINDOW_MS}
         destination = message.exchange, message.routing_key
         with self._lock:

@@ -1,7 +1,7 @@
 r"""Escapes lone surrogates in headers as `\udxxx`, because MessagePack, unlike JSON, rejects them.
 
-The `ESCAPED` property lists the escaped headers so that the receiver can restore them. Nodes and
-older workers see the escaped strings.
+The `ESCAPED` property lists the escaped headers so that the receiver can restore them. Nodes see
+the escaped strings.
 """
 
 import re

@@ -18,7 +18,7 @@ from uuid import UUID, uuid4
 from kombu_transport.publishing.digests import digest_of
 
 STEP_WINDOW_MS: Final = 600_000
-"""Time for which a queue remembers a step until the cluster has enabled `Release.V0_5`."""
+"""Time for which a queue remembers a step if its shard has yet to keep step IDs."""
 NOTE_PREFIX: Final = "celery-task-meta-raftmq-"
 """Starts the key of a note about steps. Like a task's state, it never fills the result store."""
 NOTE_S: Final = 86_400

@@ -114,7 +114,7 @@ def test_worker_without_minor_names_keeps_other_features(single, app, tmp_path):
     minor = ("_task_stack", "as_task_v2", "send_hello")
     edits = {name: f"{name}_2" for name in minor}
     edits |= {
-        "    _pool = None\n": "",
+        "_state = None\n    _pool = None": "_state = None",
         "self.eventer": "self.events",
         " fun = task if": " f = task if",
         "retval = fun(": "retval = f(",

@@ -253,15 +253,15 @@ def test_timeline_shows_that_purged_or_unknown_part_fails_chord(shop: Shop, slow
 def test_cli_and_http_api_return_same_timeline(single: Cluster, shop: Shop, slow: str) -> None:
     body = shop.chord([shop.part("celery", "\x1b[2J", how="fail"), shop.part(), shop.part(slow)])
     sentence = shop.story(body.id, "2 of 3 have finished").sentence
-    told = CliRunner().invoke(cli, ["task", "story", f" {body.id}", "--limit=2", "--url", shop.url])
-    assert told.output.startswith(sentence) and "... and 1 more" in told.output
+    told = CliRunner().invoke(cli, ["task", "show", f" {body.id}", "--limit=2", "--url", shop.url])
+    assert sentence in told.output and "... and 1 more" in told.output
     assert body.parent[2].id in told.output and "\x1b" not in told.output
     status, answer = single.nodes[0].http(f"/tasks/{body.id}/story?vhost={shop.vhost}", 10)
     assert (status, json.loads(answer)["sentence"]) == (200, sentence)
     assert single.nodes[0].http(f"/tasks/{body.id}/story", 10)[0] == 404  # another virtual host
     assert single.nodes[0].http("/tasks/%00/story", 10)[0] == 400
-    told = CliRunner().invoke(cli, ["task", "story", "order-4711", "--url", shop.url])
-    assert told.exit_code == 1 and "has the ID 'order-4711'" in told.output
+    told = CliRunner().invoke(cli, ["task", "show", "order-4711", "--url", shop.url])
+    assert told.exit_code == 1 and "has this ID" in told.output
 
 
 def test_queued_part_of_a_replacement_group_is_found(shop, slow):

@@ -240,7 +240,7 @@ async def await_step(task, *args, name):
 
 
 def step_function() -> Callable[..., str]:
-    if not (setup.is_async and hasattr(raftmq, "async_task")):  # 0.4.0 lacks it
+    if not setup.is_async:
         return run_step
 
     @wraps(wait := raftmq.async_task(await_step))

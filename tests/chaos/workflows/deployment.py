@@ -19,7 +19,7 @@ from tests.end_to_end.incidents.shifted_clock import ShiftedClock
 from tests.support.celery_worker import Worker
 from tests.support.cluster import READY_S, ROOT, Cluster, ClusterNode
 from tests.support.link import PROXY_HOST, Link
-from tests.upgrade.earlier import V0_4, check_out
+from tests.upgrade.earlier import LATEST, check_out
 from tests.upgrade.rolling import finalize
 
 WORKERS = 3
@@ -37,7 +37,7 @@ class _ShiftedCluster(Cluster):
 
 
 def _found_with(old: Path, cluster: Cluster) -> None:
-    """Create the cluster's data with 0.4.0, and keep later nodes from finalizing the upgrade."""
+    """Create the cluster's data with the latest release, and hold the upgrade from it."""
     cluster.settings["PYTHONPATH"] = f"{old}{os.pathsep}{ROOT}"
     cluster.start()
     finalize(cluster, cluster.directory)
@@ -48,7 +48,7 @@ def _found_with(old: Path, cluster: Cluster) -> None:
 
 
 class Deployment(ExitStack):
-    """The first worker connects through the proxies, and the last ones may be of 0.4.0.
+    """The first worker connects through the proxies, and the last ones may run the latest release.
 
     Each has its own hash seed, as on different machines.
     """
@@ -66,7 +66,7 @@ class Deployment(ExitStack):
             url = proxied = self.enter_context(redis_server(self.folder / "redis", durable=False))
             backend = url if options.backend == "redis" else backend
         needs_old = options.old_workers or options.upgrade == "held"
-        old = check_out(self.folder / "release", V0_4) if needs_old else ROOT
+        old = check_out(self.folder / "release", LATEST) if needs_old else ROOT
         if options.broker == "raftmq":
             url, proxied = self._start_cluster(old)
         is_async = options.tasks == "async"

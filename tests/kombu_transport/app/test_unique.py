@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 from billiard.exceptions import TimeLimitExceeded, WorkerLostError
 from celery import chord, group
-from celery.bin.celery import celery
 from celery.exceptions import TaskRevokedError
 from click.testing import CliRunner
 
@@ -42,7 +41,6 @@ def worker(single, tmp_path_factory):
     ):
         worker.wait_ready()
         yield worker
-        assert "not being merged" not in worker.log()
 
 
 @pytest.fixture(scope="module")
@@ -329,5 +327,5 @@ def test_held_calls_are_displayed_without_placeholder_date(single, page, client,
         assert (state.state, state.due, state.reason) == ("QUEUED", None, HELD_TEXT)
         view = json.loads(single.nodes[0].http(f"/tasks/{call.id}")[1])
         assert (view["held"], view["due_ms"]) == (True, None)
-    done = CliRunner().invoke(celery, ["-b", single.url, "raftmq", "scheduled"])
+    done = CliRunner().invoke(cli, ["task", "list", "--state", "scheduled", "--url", single.url])
     assert done.exit_code == 0 and not any(call.id in done.output for call in calls.results)

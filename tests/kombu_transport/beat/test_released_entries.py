@@ -1,16 +1,12 @@
-"""Tests that version 0.2.0 and the current code agree on each other's stored schedule entries."""
+"""Tests that the schedule entries that version 0.2.0 has stored keep their times."""
 
-import json
-import subprocess
-import sys
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from broker.client import Client
 from kombu_transport import schedules
 from tests.kombu_transport.beat.simulated_beat import SimulatedBeat
-from tests.support.cluster import python_environment
-from tests.upgrade.earlier import NoHistory, check_out
 
 pytestmark = pytest.mark.slow
 
@@ -30,37 +26,23 @@ NEW = {
     "@midnight": [24, 48, 72, 96, 120, 144, 168],
 }
 
-RELEASED_PROGRAM = """
-import json, sys
-from datetime import datetime
-from celery import Celery
-from kombu_transport import schedules
-
-url, now, *expressions = sys.argv[1:]
-app = Celery("simulated", broker=url)
-app.now = lambda: datetime.fromisoformat(now)
-for each in expressions:
-    schedules(app).set(each, each, each)
-print(json.dumps([[each.description, str(each.next_run)] for each in schedules(app).list()]))
-"""
+BUCKETS = dict(zip(OLD, (706, 611, 650, 524, 202, 442), strict=True))
+STORED = '{"%s":{"cron":"%s","since_us":1862524800000000,"start_us":1862524800000000,"task":"%s"}}'
+"""A bucket as 0.2.0 wrote it, in which the expression also names the entry and its task."""
 
 
-def test_entries_of_either_version_keep_their_times(single, tmp_path, caplog):
-    try:
-        code = check_out(tmp_path / "earlier", "04f39e71")
-    except NoHistory as why:
-        pytest.skip(str(why))
-    with SimulatedBeat(single.url, MONDAY, {}, beat_max_loop_interval=86_400) as beat:
+def test_stored_entries_keep_their_times(single, caplog):
+    with (
+        SimulatedBeat(single.url, MONDAY, {}, beat_max_loop_interval=86_400) as beat,
+        Client(beat.url) as client,
+    ):
+        cache = client.cache("raftmq.schedules", serializer="bytes")
+        cache.put("applications", b'["simulated"]')
+        for each, bucket in BUCKETS.items():
+            cache.put(f"simulated/{bucket}", STORED.replace("%s", each).encode())
         stored = schedules(beat.app)
         for each in NEW:
             stored.set(each, each, each, timezone="etc/utc")
-        output = subprocess.check_output(
-            [sys.executable, "-c", RELEASED_PROGRAM, beat.url, MONDAY.isoformat(), *OLD],
-            cwd=code,
-            env=python_environment(PYTHONPATH=str(code)),
-            timeout=120,
-        )
-        assert json.loads(output) == [[e.description, str(e.next_run)] for e in stored.list()]
         assert not stored.set(*["0 9 * * SAT-SUN"] * 3)
         assert stored.pause("0 9 * * FRIL") and stored.resume("0 9 * * FRIL")
         beat.start()

@@ -251,7 +251,7 @@ class CellRun:
         return [run.state for run in sorted(runs, key=lambda run: (run.sent_ms or 0, run.ended_ms))]
 
     def observations(self) -> dict[str, Any]:
-        story = self.command("story")
+        story = self.command("show", "--timeline")["timeline"]
         observed = {
             "events": {event: self.count(event) for event in ("run", "errback", *self.followers)},
             "history": tuple(self.history()),
@@ -260,7 +260,7 @@ class CellRun:
                 "task_state": task_state(app, self.id).state,
                 "task show": self.command("show")["state"],
                 "http": self.over_http()["state"],
-                "task story": story["task"]["state"],
+                "timeline": story["task"]["state"],
             },
         }
         if "body" in self.followers:
@@ -270,8 +270,8 @@ class CellRun:
             observed["results"] = {name: result_of(id) for name, id in ids.items()}
         return observed
 
-    def command(self, name: str) -> dict[str, Any]:
-        words = [name, self.id, "--json", "--url", SETTINGS["broker_url"]]
+    def command(self, name: str, *options: str) -> dict[str, Any]:
+        words = [name, self.id, *options, "--json", "--url", SETTINGS["broker_url"]]
         return json.loads(CliRunner().invoke(task_commands, words, catch_exceptions=False).stdout)
 
     def over_http(self) -> dict[str, Any]:

@@ -136,7 +136,7 @@ def check_cell(observe, cell):
         "task_state": status.upper() if cell.backend == "none" else stored,
         "task show": stored if cell.backend == "raftmq" else status.upper(),
         "http": stored if cell.backend == "raftmq" else status.upper(),
-        "task story": status,
+        "timeline": status,
     }
 
 

@@ -13,7 +13,6 @@ from celery.app.task import Context
 from celery.app.trace import build_tracer
 from celery.exceptions import BackendStoreError, Ignore, Reject, SoftTimeLimitExceeded
 
-from broker.wire.features import Release
 from kombu_transport.publishing.sending import sending_once
 from kombu_transport.results import unconfirmed
 from kombu_transport.runtime import task_threads
@@ -30,7 +29,6 @@ BLOCKED_S = 0.2
 @pytest.fixture
 def node():
     with Loopback() as node:
-        node.enabled = Release.V0_4
         yield node
 
 
@@ -72,14 +70,14 @@ def test_progress_does_not_wait_and_keeps_every_state(node):
     assert states(node) == ["STARTED", "A", "B", "C", "SUCCESS"]
 
 
-@pytest.mark.parametrize(("cause", "sent"), [("option", ""), ("old cluster", "A"), ("limit", "AB")])
+@pytest.mark.parametrize(("cause", "sent"), [("option", ""), ("limit", "AB")])
 def test_progress_waits_if_it_must(node, monkeypatch, cause, sent):
     def note_each(task):
         for state in "ABC":
             task.update_state(state=state)
             passed.append(state)
 
-    passed, node.enabled = [], Release.V0_3 if cause == "old cluster" else Release.V0_4
+    passed = []
     monkeypatch.setattr(unconfirmed, "UNCONFIRMED_MAX", 2)
     with running(node, note_each, {"confirm_results": cause == "option"}) as run:
         eventually(lambda: len(passed) >= len(sent), 30, "the first states")

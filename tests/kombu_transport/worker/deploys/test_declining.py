@@ -23,7 +23,7 @@ from tests.support import celery_worker
 from tests.support.celery_worker import Worker
 from tests.support.cluster import eventually
 from tests.support.long_variants import MARKS, long_cases
-from tests.upgrade.earlier import FOURTH, NoHistory, check_out
+from tests.upgrade.earlier import LATEST, NoHistory, check_out
 
 pytestmark = pytest.mark.slow
 
@@ -196,7 +196,7 @@ def test_tasks_fail_after_waiting_time_and_leave_prefetch_window_intact(site, po
     assert repr(error) == repr(NotRegistered("added"))
     explanation = "no worker registered added within unknown_task_wait (0.5 s)"
     assert f"is FAILURE: {explanation}" in worker.log()
-    for command in (f"task show {results[0].id}", f"task history --queue {site.queue} --json"):
+    for command in (f"task show {results[0].id}", f"task list --queue {site.queue} --json"):
         assert explanation in run(site.cluster, command)
 
 
@@ -264,7 +264,7 @@ def test_chunks_wait_for_worker_that_can_run_their_task(site):
     assert [each.get(TIMEOUT_S) for each in results] == [[3]] * 6
 
 
-@pytest.mark.parametrize("release", long_cases([FOURTH]))
+@pytest.mark.parametrize("release", long_cases([LATEST]))
 def test_pause_applies_to_released_worker(site, release, tmp_path, monkeypatch):
     try:
         code = check_out(tmp_path / "earlier", release)

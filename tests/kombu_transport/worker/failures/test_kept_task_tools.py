@@ -139,7 +139,6 @@ def test_searches_find_a_lost_part_whose_queue_has_no_worker(site, monkeypatch):
     for words, warns in (
         (("failures",), True),
         (("list", "--state", "lost"), True),
-        (("history", "--state", "lost"), True),
         (("list", "--state", "failed", "--json"), True),
         (("list", "--state", "succeeded"), False),
         (("failures", "--task", "other"), False),
