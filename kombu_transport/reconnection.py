@@ -73,11 +73,8 @@ def wait_until_stopping(began: float, timeout: float) -> float:
 @contextmanager
 def waiting_until_stopping(timeout: float) -> Iterator[None]:
     """Apply `wait_until_stopping` to the requests in the block."""
-    token = TIME_LEFT.set(partial(wait_until_stopping, time.monotonic(), timeout))
-    try:
+    with TIME_LEFT.set(partial(wait_until_stopping, time.monotonic(), timeout)):
         yield
-    finally:
-        TIME_LEFT.reset(token)
 
 
 def log_recovery() -> None:

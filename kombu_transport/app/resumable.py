@@ -126,11 +126,8 @@ class _Methods:
     def _enter(self, task: Any, run: Run, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         if run.is_in_worker:
             _check_required(partial(getattr, task))  # `task_annotations` can override them
-        token = self._current.set(run)
-        try:
+        with self._current.set(run):
             return run.call(call, args, kwargs)
-        finally:
-            self._current.reset(token)
 
     def _apply_async(self, task: Any, /, *args: Any, **options: Any) -> Any:
         """Send the task. The arguments are those of Celery's `Task.apply_async`."""

@@ -68,11 +68,8 @@ def marking_inherited(link_error: Callable[..., Any], _: object) -> Callable[...
                 errback = errback.clone(**{IS_INHERITED: True})
         elif isinstance(links := getattr(self.body, "options", {}).get("link_error"), list):
             links[:] = [each for each in links if inherited_from(each) != errback]  # now its own
-        token = _INNER_CHORDS.set(frozenset(map(id, maybe_list(self.tasks) or ())))
-        try:
+        with _INNER_CHORDS.set(frozenset(map(id, maybe_list(self.tasks) or ()))):
             return link_error(self, errback, *args, **options)
-        finally:
-            _INNER_CHORDS.reset(token)
 
     return link_and_mark
 

@@ -57,10 +57,7 @@ def sending_once(send_task: Callable[..., Any], _: object) -> Callable[..., Any]
                 options["task_id"] = options.get("task_id") or steps.draw(task)
             task_id = str(options.get("task_id") or args[_TASK_ID_AT])
             sending.step = task_id, steps.next_step(task, task_id)
-            token = STEPS.set(None)  # routers and signal handlers are the application's code
-            try:
+            with STEPS.set(None):  # routers and signal handlers are the application's code
                 return send_task(self, *args, **options)
-            finally:
-                STEPS.reset(token)
 
     return send_in_one_call

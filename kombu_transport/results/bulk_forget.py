@@ -71,11 +71,8 @@ def forgetting_together(forget: Callable[..., Any], _: object) -> Callable[..., 
                 key = backend.get_key_for_task(member.id)
                 if _deletion_of(backend, key) is None:  # or else an enclosing group covers it
                     deletions.setdefault(backend, _Deletion()).keys.add(key)
-        token = _DELETIONS.set(_DELETIONS.get({}) | deletions)
-        try:
+        with _DELETIONS.set(_DELETIONS.get({}) | deletions):
             return forget(self, *args, **options)
-        finally:
-            _DELETIONS.reset(token)
 
     return forget_together
 

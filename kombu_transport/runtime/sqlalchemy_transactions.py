@@ -219,11 +219,8 @@ _is_committing: Final = ContextVar("raftmq_sqlalchemy_commit", default=False)
 def watch(*, ignores_earlier: bool) -> Iterator[None]:
     """Track the transactions of this context, unless they are tracked already."""
     _install()
-    token = current.set(current.get() or Watcher(ignores_earlier=ignores_earlier))
-    try:
+    with current.set(current.get() or Watcher(ignores_earlier=ignores_earlier)):
         yield
-    finally:
-        current.reset(token)
 
 
 def calling_hooks_after(method: Callable[..., Any], _: object) -> Callable[..., Any]:
@@ -235,11 +232,8 @@ def calling_hooks_after(method: Callable[..., Any], _: object) -> Callable[..., 
             return method(transaction, *args, **options)
         if is_outermost := not _is_committing.get():
             watcher._prune()  # a rolled back savepoint must not pass as part of this commit
-        token = _is_committing.set(True)
-        try:
+        with _is_committing.set(True):
             result = method(transaction, *args, **options)
-        finally:
-            _is_committing.reset(token)
         if method.__name__ == "commit":
             watcher._note_commit(transaction)
         if is_outermost:

@@ -123,11 +123,8 @@ def settling_ended_tasks(wait: Callable[..., None], _: object) -> Callable[..., 
     def settle_and_wait(worker: Any, *args: Any, **options: Any) -> None:
         _return_unstarted(worker.consumer)
         _settle_ended(worker, 0)
-        token = _waiting_worker.set(worker)
-        try:
+        with _waiting_worker.set(worker):
             wait(worker, *args, **options)
-        finally:
-            _waiting_worker.reset(token)
 
     return settle_and_wait
 
