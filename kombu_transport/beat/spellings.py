@@ -39,14 +39,7 @@ _FIELDS: Final = (
 )
 _ALIASES: Final = {"@midnight": "@daily", "@annually": "@yearly"}
 _PART: Final = re.compile(r"(?:\*|(\w{1,10})(?:-(\w{1,10}))?)(?:/(\d{1,10}))?", re.ASCII)
-_TIME: Final = re.compile(
-    r"(?P<day>\d{4}-?(?:\d\d-?\d\d|W\d\d-?\d))"
-    # The lookahead rejects 08-15, which ISO 8601 reads as 08:00 with an offset of 15 hours.
-    r"(?:[T _](?!\d\d-\d\d$)(?P<hour>\d\d|\d(?=:))"
-    r"(?::?(?P<minute>\d\d)(?::?(?P<second>\d\d)(?:[.,](?P<part>\d+))?)?)?"
-    r" ?(?:(?P<utc>Z|UTC)|(?P<hours>[-+]\d\d)(?::?(?P<minutes>[0-5]\d))?)?)?",
-    re.ASCII,
-)
+_TIME_START: Final = re.compile(r"\d{4}-?\d\d-?\d\d($|[T ]\d\d:?\d\d)")
 
 
 def join_cron(fields: Iterable[str | int | Iterable[int]]) -> str:
@@ -160,11 +153,9 @@ def _regional_zones() -> dict[str, str]:
 def parse_datetime(text: str) -> datetime:
     """Parse an ISO 8601 time, which is naive unless it has an offset, or raise `ConfigError`.
 
-    `datetime.fromisoformat` alone reads 08.30 as 08:00, and 2030-01-31+02:00 as 02:00.
+    `datetime.fromisoformat` alone reads 2030-01-31+02:00 as 02:00, and 08-15 as 08:00-15:00.
     """
-    if found := _TIME.fullmatch(text.strip().upper()):
-        layout = "{day}T{hour:0>2}:{minute}:{second}.{part:0<6.6}"
-        zone = "+00:00" if found["utc"] else "{hours}:{minutes}" if found["hours"] else ""
+    if _TIME_START.match(time := text.strip().upper()):
         with suppress(ValueError):
-            return datetime.fromisoformat((layout + zone).format_map(found.groupdict("00")))
+            return datetime.fromisoformat(time)
     raise ConfigError(f"at: {excerpt(text)!r} is not a time such as 2030-01-31T08:00")
