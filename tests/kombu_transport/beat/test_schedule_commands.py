@@ -129,7 +129,7 @@ def test_set_prints_its_interpretation_and_the_next_runs(url: str) -> None:
     assert (
         "schedule: once at 2130-01-31 08:00:00 (Asia/Tokyo) "
         "next runs: Tue 2130-01-31 08:00:00+09:00 No RaftMQ scheduler"
-    ) in run(url, *words, "--at", "2130-01-31 8:00", "--timezone", "asia/tokyo")
+    ) in run(url, *words, "--at", "2130-01-31 08:00", "--timezone", "asia/tokyo")
     assert run_json(url, *words, "--every", "1d30m")["schedule"] == "every 1470 minutes"
     words += ("--cron", "0 9 * * 7", "--timezone", "utc")
     before, answer, week = time.time(), run_json(url, *words), 7 * 86_400
