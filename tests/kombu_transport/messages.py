@@ -5,13 +5,13 @@ from typing import Any
 from broker.client import Delivery
 from broker.client.queues.deliveries import Consumer, QueueCheckouts
 from broker.client.queues.prefetch import ChannelWindow
-from broker.protocol import Delivery as DeliveryAnswer
+from broker.protocol import MessageDelivery
 from kombu_transport.message import Message, encode_message, to_content
 
 
 def delivered(payload: bytes, channel: Any = None, info: dict[str, Any] | None = None) -> Message:
     """Return the message that a consumer would receive for `payload`."""
-    answer = DeliveryAnswer(0, 1, 1, 1, 1, 1, "", "q", 0, payload)
+    answer = MessageDelivery(0, 1, 1, 1, 1, 1, "", "q", 0, payload)
     consumer = Consumer(1, "q", None, "tag", ChannelWindow())
     return Message(channel, Delivery(consumer, QueueCheckouts(0, 1), answer), 1, info or {})
 
