@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+from functools import partial
 
 from celery.worker.consumer import consumer
 
@@ -32,7 +33,7 @@ def double(number):
     return 2 * number
 
 
-@singleton(app.task, name="token", bind=True)
+@singleton(partial(app.task, name="token"), bind=True)
 async def token(self):
     await asyncio.sleep(0)
     return self.check_lock()
