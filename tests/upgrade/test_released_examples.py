@@ -15,9 +15,12 @@ pytestmark = pytest.mark.long
 @pytest.fixture(scope="module")
 def released(tmp_path_factory):
     try:
-        return check_out(tmp_path_factory.mktemp("examples") / "earlier", paths=["examples"])
+        folder = check_out(tmp_path_factory.mktemp("examples") / "earlier", paths=["examples"])
     except NoHistory as why:
         pytest.skip(str(why))
+    # As a namespace package, it would be merged with the current examples.
+    (folder / "examples" / "__init__.py").touch()
+    return folder
 
 
 @pytest.fixture(autouse=True)
