@@ -78,6 +78,7 @@ def test_released_file_keeps_its_values_when_a_node_is_added(written, tmp_path):
     assert values["nodes"].pop()["id"] == "n5"
     assert values == {
         **written,
+        "format": 2,
         "revision": written["revision"] + 1,
         "checksum": values["checksum"],
     }
