@@ -12,7 +12,7 @@ from broker.actions.action import Action, Plan, ReadAction, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
 from broker.actions.shell_words import command_line
 from broker.actions.times import now_ms
-from broker.errors import ConfigError, InvalidArgument, NotFound, Unavailable
+from broker.errors import ConfigError, NotFound, Unavailable
 from broker.health.set_aside import WaitingTask, waiting_tasks
 from broker.tables import Columns, format_item_table
 from broker.task_model.headers import listed_task_name
@@ -21,7 +21,7 @@ from broker.wire.access import Role
 from broker.wire.key_limits import rate_of
 from broker.wire.queues import LIMIT_MAX, MessageView
 from broker.wire.rate_spellings import canonical_rate
-from broker.wire.set_aside import PAUSED, WAIT_TEXTS, PausedTask
+from broker.wire.set_aside import PAUSED, WAIT_TEXTS
 from broker.wire.status import count_text, printable, timestamp_text
 from broker.wire.task_ends import NAME_MAX
 from broker.wire.tasks import matches_task_name
@@ -301,14 +301,6 @@ def set_aside_hint(client: Client, names: Collection[str], queue: str = "") -> s
                 f"Task '{each.task}' is {state}; to remove its {calls}, run `{command}`"
             )
     return ""
-
-
-def task_pauses(client: Client) -> list[PausedTask]:
-    """Return `client.paused_tasks()`, or [] if the node is too old to pause tasks."""
-    try:
-        return client.paused_tasks()
-    except InvalidArgument:
-        return []
 
 
 def _waiting_tasks(client: Client, *, needs_all: bool = False) -> list[WaitingTask]:

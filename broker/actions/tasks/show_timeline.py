@@ -13,7 +13,6 @@ from broker.wire.access import Role
 from broker.wire.task_ends import NAME_MAX
 lazy from broker.actions.tasks.stages.as_text import stages_text
 lazy from broker.actions.tasks.stages.reader import WorkflowReader
-lazy from broker.actions.tasks.timeline.as_text import timeline_text
 lazy from broker.actions.tasks.timeline.builder import TimelineBuilder
 lazy from broker.client import Client
 
@@ -25,7 +24,7 @@ class ShowTimeline(ReadAction):
     """Show the timeline of a task, group or chord, and what it is waiting for.
 
     ID may also identify a task that has not been sent yet, as returned by `chord(...)` or
-    `chain(...)`. Exits with 1 if the ID is unknown.
+    `chain(...)`.
     """
 
     command = "task story"
@@ -48,9 +47,6 @@ class ShowTimeline(ReadAction):
 
     def act(self, client: Client) -> Story:
         return TimelineBuilder(client, self.id, self.limit).build()
-
-    def text(self, answer: Story) -> str:
-        return timeline_text(answer)
 
 
 class ShowStages(ReadAction):

@@ -162,7 +162,10 @@ def test_catalog_lists_every_action() -> None:
     assert found == {*ALL, RecordBackup}  # which is only a route
 
 
-@pytest.mark.parametrize("action", CLIENT_ACTIONS)
+ONLY_HTTP = ("task history", "task story", "worker gone")
+
+
+@pytest.mark.parametrize("action", [a for a in CLIENT_ACTIONS if a.command not in ONLY_HTTP])
 def test_action_command_has_matching_help_and_options(action: type[Action]) -> None:
     kind, verb = action.command.split()
     group = cli.commands[kind]

@@ -11,6 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 from broker.actions.catalog import CLIENT_ACTIONS
+from broker.actions.tasks.history import ListRuns
+from broker.actions.tasks.show_timeline import ShowTimeline
+from broker.actions.tasks.workers import ListGoneWorkers
 from broker.cli import action_commands, cli
 from broker.client.queues.messages import Found, Page, Revoked
 from broker.client.queues.topology import Policy, QueueInfo
@@ -140,7 +143,7 @@ KEYS = {
         "example_id",
         "folded",
     },
-    "task numbers": {
+    "task stats": {
         *("since_ms", "now_ms", "step_ms", "total", "tasks", "steps", "tasks_without_steps"),
     },
     "task history-size": {
@@ -154,7 +157,7 @@ KEYS = {
         "erasures_pending",
     },
     "task history-limits --keep 1d": {"keep_ms", "bytes_max", "dry_run"},
-    "task again --since 1h --dry-run": {
+    "task retry --since 1h --dry-run": {
         *("sent", "already", "succeeded", "without_message", "without_queue", "lost", "names"),
         *("not_kept", "tasks", "since_ms", "until_ms", "dry_run", "unverified", "gap"),
         *("effects", "skipped_errbacks", "skipped_effects", "skipped_names", "skipped_lost"),
@@ -353,14 +356,24 @@ class Cluster:
         return lambda *values, **how: None
 
 
+ONLY_HTTP = {
+    "task history": ListRuns(),
+    "task story t": ShowTimeline("t"),
+    "worker gone": ListGoneWorkers(),
+}
+
+
 @pytest.mark.parametrize(("words", "keys"), KEYS.items())
 def test_json_output_keys_are_stable(
     words: str, keys: set[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(action_commands, "connected", lambda url: nullcontext(Cluster()))
-    done = CliRunner().invoke(cli, [*words.split(), "--json"])
-    assert done.exit_code == 0, done.output
-    told = json.loads(done.output)
+    if words in ONLY_HTTP:
+        told = msgspec.to_builtins(ONLY_HTTP[words].act(Cluster()))
+    else:
+        done = CliRunner().invoke(cli, [*words.split(), "--json"])
+        assert done.exit_code == 0, done.output
+        told = json.loads(done.output)
     assert set(told[0] if isinstance(told, list) else told) == keys
 
 
