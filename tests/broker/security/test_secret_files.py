@@ -59,7 +59,7 @@ def test_replaced_secret_file_is_reloaded(tmp_path: Path, caplog: pytest.LogCapt
         (b"geheim", "contains a secret that is too short: use at least 8 characters, for example"),
         (b"geheim-geheim\nsecond-line", "has 2 lines: keep only the current secret"),
         (b"geheim" * 999, "contains a secret of more than 1024 bytes: check that it is the right"),
-        (b"geheim\0\1\2" * 9, "is not a text file"),
+        (b"geheim\0\1\2" * 9, "is not UTF-8 text"),
     ],
 )
 def test_unusable_secret_file_is_explained(
