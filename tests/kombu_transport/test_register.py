@@ -107,7 +107,7 @@ def test_cli_extensions_work_without_entry_points(packed: Callable[..., str]) ->
     worker = packed("-m", "celery", "-A", "packed_app", "worker", "--help")
     assert "--raftmq-ready-file" in worker
     program = "import celery.bin.celery, packed_app; packed_app.app.start(['raftmq', '--help'])"
-    assert "Inspect a RaftMQ cluster" in packed("-c", program)
+    assert "Run a RaftMQ command" in packed("-c", program)
 
 
 @pytest.mark.slow

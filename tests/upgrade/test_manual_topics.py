@@ -46,6 +46,7 @@ def test_manual_finds_locations_named_in_released_code() -> None:
     sources = read_release(
         "broker", "kombu_transport", "raftmq", "deploy", containing=r"\.md|raftmq manual"
     )
+    del sources["broker/cli/moved_pages.py"]  # lists the pages of earlier releases
     location = r"[a-z_/-]+\.md\b(?:#[\w-]+)?|(?<=raftmq manual )[a-z][\w/.#-]*\w"
     assert missing(set(re.findall(location, "".join(sources.values())))) == []
 

@@ -378,7 +378,7 @@ def test_tasks_are_found_and_revoked(calm_cluster: Cluster, client: Client, queu
     assert raftmq(calm_cluster, "task", "show", later)["found"][0]["state"] == "scheduled"
     delivery = client.channel().get(queue)
     assert delivery is not None
-    assert f"{os.getpid()}@" in raftmq(calm_cluster, "task", "show", waiting, text=True)
+    assert "reserved" in raftmq(calm_cluster, "task", "show", waiting, text=True)
     delivery.requeue()
     eventually(lambda: len(client.browse(queue).messages) == 2, LIMIT_S, "the requeued message")
     revoke = ("task", "revoke", waiting, later)
