@@ -22,8 +22,5 @@ def report_search_progress(left: int) -> None:
 @contextmanager
 def progress_listener(listener: Callable[[str], None]) -> Iterator[None]:
     """Send the progress reports of actions in this block to `listener`."""
-    token = _LISTENER.set(listener)
-    try:
+    with _LISTENER.set(listener):
         yield
-    finally:
-        _LISTENER.reset(token)

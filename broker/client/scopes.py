@@ -118,11 +118,8 @@ def hidden_tenant() -> Any:
 @contextmanager
 def public_queries() -> Iterator[None]:
     """Keep `hidden_tenant` from blocking, in a coroutine that has awaited its queries' schema."""
-    token = _ARE_QUERIES_PUBLIC.set(True)
-    try:
+    with _ARE_QUERIES_PUBLIC.set(True):
         yield
-    finally:
-        _ARE_QUERIES_PUBLIC.reset(token)
 
 
 def _tenant_of_queries(asyncio: Any, loop: Any) -> Any:

@@ -281,11 +281,8 @@ async def require_login(request: web.Request, handler: _Handler) -> web.StreamRe
         if request.match_info.handler in request.app[PUBLIC_HANDLERS]:
             return await handler(request)
         asker = await request.app[ACCESS].authenticate(request)
-        token = _CURRENT_USER.set(asker)
-        try:
+        with _CURRENT_USER.set(asker):
             return await request.app[ACCESS].handle_audited(request, asker, handler)
-        finally:
-            _CURRENT_USER.reset(token)
     except LoginRequired as needed:
         return _unauthorized_response(request, str(needed))
 

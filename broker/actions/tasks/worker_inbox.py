@@ -58,7 +58,7 @@ def ask_worker(client: Client, session: SessionStatus, request: WorkerRequest) -
     if not session.connected:
         raise PreconditionFailed(f"{worker} is disconnected")
     if not isinstance(inbox, str):
-        raise PreconditionFailed(f"{worker} has only just connected: try again")
+        raise PreconditionFailed(f"{worker} has only just connected, or accepts no requests")
     is_change = request.verb in (wire.TERMINATE, *wire.CHANGES) and not request.dry_run
     results, timeout = client.results, 2 * REPLY_S if is_change else REPLY_S
     with closing(results.watcher()) as watcher:

@@ -224,7 +224,7 @@ def test_workers_with_one_odd_name_are_chosen_by_session(cluster):
         assert "2 workers are named" in error_of(cluster, f"worker shutdown '{name}' --yes")
         assert done(node, "GET", f"{path}?session={first.session}")["concurrency"] == 7
         text = run(cluster, f"worker show '{name}' --session {first.session}")
-        assert "earlier version" in text and "\x1b" not in text
+        assert "accepts no requests" in text and "\x1b" not in text
         assert "is invalid" in error_of(cluster, f"worker show '{name}' --session {second.session}")
 
 

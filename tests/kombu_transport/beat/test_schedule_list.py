@@ -142,7 +142,7 @@ def test_list_handles_takeover_by_older_scheduler_version(
         view = wait_for_schedule(client)
     (entry,) = view.entries
     assert (entry.count, entry.last, entry.next_ms) == (7, None, due_us // 1000 + 3_600_000)
-    assert "may be running an earlier version" in view.gaps[0]
+    assert "has not published its entries" in view.gaps[0]
 
 
 def test_eta_tasks_from_all_queues_are_listed_soonest_first(url: str, client: Client) -> None:
