@@ -8,24 +8,20 @@ incomplete. Clients that only publish or wait for results are not logged, becaus
 behind and a Celery worker ends many such processes each time it stops.
 """
 
-from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
-from typing import Final
-
-import msgspec
+from typing import NamedTuple
 
 from broker.core.cluster.cluster import Cluster
-from broker.wire.status import LostWorker, excerpt
-
-WORKERS_MAX: Final = 100
+from broker.wire.status import excerpt
 
 
-@dataclass(slots=True)
-class LostWorkers:
-    """The most recent unexpected worker disconnections that this node has detected."""
-
-    last: deque[LostWorker] = field(default_factory=lambda: deque(maxlen=WORKERS_MAX))
+class _LostClient(NamedTuple):
+    worker: str
+    program: str
+    pid: str
+    host: str
+    returned: int | None  #: requeued messages; None if this node does not host all shards
+    lost: int | None  #: running tasks
 
 
 class LostClients:
@@ -36,7 +32,7 @@ class LostClients:
     ) -> None:
         """Create the tracker. `held` contains each service's `in_flight_counts` method."""
         self._cluster, self._held = cluster, tuple(held)
-        self._expected: dict[int, LostWorker] = {}
+        self._expected: dict[int, _LostClient] = {}
 
     def track_closing(self, session: int, worker: str = "") -> None:
         """Count a session's in-flight messages before it is closed.
@@ -48,12 +44,11 @@ class LostClients:
         if record is not None and (worker or consumers):
             knows_all = len(self._cluster.shards) == self._cluster.config.shards
             said = record.client
-            self._expected[session] = LostWorker(
+            self._expected[session] = _LostClient(
                 worker=excerpt(worker),
                 program=excerpt(said.get("program") or said.get("product") or "a client"),
                 pid=excerpt(said.get("pid", "?")),
                 host=excerpt(said.get("hostname", "?")),
-                at_ms=0,
                 returned=sum(n for n, runs in consumers if not runs) if knows_all else None,
                 lost=sum(n for n, runs in consumers if runs) if knows_all else None,
             )
@@ -70,12 +65,9 @@ class LostClients:
         name = f"{client.worker} ({client.program})" if client.worker else client.program
         where = f"process {client.pid} on {client.host}"
         self._cluster.log(f"{name}, {where}, disconnected unexpectedly{_messages(client)}")
-        if client.worker:
-            found = msgspec.structs.replace(client, at_ms=self._cluster.unix_ms)
-            self._cluster.counters.of(LostWorkers).last.appendleft(found)
 
 
-def _messages(client: LostWorker) -> str:
+def _messages(client: _LostClient) -> str:
     """Return the log suffix that counts requeued messages and lost tasks, or "" if unknown."""
     if client.returned is None:
         return ""

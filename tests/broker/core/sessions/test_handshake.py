@@ -47,7 +47,7 @@ def test_node_that_receives_no_frames_does_not_reclaim_moved_session() -> None:
 
 def test_client_metadata_is_truncated() -> None:
     cluster = LockCluster()
-    usual = {"hostname": "w" * 253, "pid": "4711", "product": "raftmq", "version": "0.1.0"}
+    usual = {"hostname": "w" * 253, "pid": "4711", "product": "raftmq", "version": "0.5.0"}
     cluster.on_client = lambda node, identity, answers: None
     long = usual | {"name": "\u20ac" * 3000, "more": "x"}
     for who, said in ((b"usual", usual), (b"long", long)):

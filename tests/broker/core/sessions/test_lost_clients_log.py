@@ -1,7 +1,6 @@
 """Tests that the log reports only consumers that disconnected unexpectedly."""
 
 from broker import protocol as p
-from broker.core.sessions.lost_clients_log import LostWorkers
 from broker.wire.commands import Outcome
 from tests.broker.three_nodes import CLIENT, ThreeNodes
 
@@ -48,8 +47,6 @@ def test_log_distinguishes_lost_running_tasks_from_requeued_messages() -> None:
     three_nodes.lose("n1", CLIENT)
     (line,) = disconnect_lines(three_nodes)
     assert line.endswith("unexpectedly; 2 messages were requeued, 1 running task was lost")
-    (gone,) = three_nodes.engines["n1"]._cluster.counters.of(LostWorkers).last
-    assert (gone.worker, gone.returned, gone.lost) == ("w1@web1", 2, 1)
 
 
 def test_worker_lost_with_its_node_is_logged() -> None:
