@@ -11,13 +11,14 @@ and the failing chord both write before they read, so at least one of them sees 
 
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import batched, chain, compress
+from itertools import chain, compress
 from typing import Any, Final
 
 from celery import states
 from kombu.utils.encoding import str_to_bytes
 
 from broker.client.results import WRITES_PER_BATCH
+from broker.client.session.checks import chunked
 from broker.errors import PreconditionFailed
 from broker.task_model.chord_keys import BODY, CHORD_KEY, KEY_FIELD, OFFER, PREFIXED, REPAIR
 
@@ -87,7 +88,7 @@ class ChordRepair:
                 results.put_nowait(self._gap_key(id), self._encoded(positions), ttl=ttl)
                 for id, positions in gaps.items()
             )
-            for writes in batched(chain(part_writes, gap_writes), WRITES_PER_BATCH, strict=False):
+            for writes in chunked(chain(part_writes, gap_writes), WRITES_PER_BATCH):
                 for write in writes:
                     write.wait()
 

@@ -20,7 +20,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cached_property, partial
-from itertools import batched
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any
 
@@ -31,6 +30,7 @@ from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.utils.encoding import str_to_bytes
 
 from broker.client.result_watches import KEYS_PER_OPERATION
+from broker.client.session.checks import chunked
 from broker.errors import (
     ContentTooLarge,
     ResourceExhausted,
@@ -523,7 +523,7 @@ class ChordMixin:
             else:
                 member._maybe_set_cache(meta)
 
-        for members in batched(leaf_results(header), KEYS_PER_OPERATION, strict=False):
+        for members in chunked(leaf_results(header), KEYS_PER_OPERATION):
             keys = [self.get_key_for_task(member.id) for member in members]
             values = self.ensured(methodcaller("get_many", keys))
             for member, value in zip(members, values, strict=True):
