@@ -39,7 +39,7 @@ def test_rerun_of_failed_parts_completes_chord(app, client, start_worker, acks_l
     advice = output_of(app, "failures", "--task", "lifecycle.total")
     (hint,) = [line for line in advice.splitlines() if line.startswith("  failed parts")]
     assert f"task show {result.id}" in hint and "task retry" not in advice
-    assert "Retries" not in output_of(app, "story", result.id)
+    assert "Retries" not in output_of(app, "show", "--timeline", result.id)
     shop.broken = {4}
     assert run_again(client, TaskFilter())["sent"] == 2
     eventually(lambda: len(failures(client)) == 3, WAIT_S, "the second failure of one part")
@@ -51,7 +51,9 @@ def test_rerun_of_failed_parts_completes_chord(app, client, start_worker, acks_l
     assert app.AsyncResult(result.id).get(timeout=WAIT_S) == 14
     assert shop.bodies == [[1, 2, 3, 8]]
     assert TaskLookup(client, result.id, lambda: None).read_history().state == "SUCCESS"
-    assert "Retries of the failed parts succeeded" in output_of(app, "story", result.parent.id)
+    assert "Retries of the failed parts succeeded" in output_of(
+        app, "show", "--timeline", result.parent.id
+    )
 
 
 def test_repair_of_inner_chord_completes_enclosing_one(app, client, start_worker):
@@ -117,7 +119,8 @@ def test_timeline_does_not_count_tasks_in_chord_body_as_parts(app, client, start
     chord([shop.price.s(1), shop.price.s(3)], body)()
     eventually(lambda: len(list(client.tasks.runs(TaskFilter()))) == 6, WAIT_S, "all runs")
     part, _ = client.tasks.runs(TaskFilter(task="lifecycle.price"))
-    assert output_of(app, "story", part.group_id).startswith("2 of 2 have finished. The chord body")
+    shown = output_of(app, "show", "--timeline", part.group_id)
+    assert "2 of 2 have finished. The chord body" in shown
 
 
 def test_rerun_of_step_preceding_nested_chord_completes_outer_chord(app, client, start_worker):
