@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import READY_S, Cluster, python_environment
+from tests.support.cluster import READY_S, Cluster, eventually, python_environment
 from tests.support.warm_start import die_with_parent
 from tests.upgrade.earlier import V0_5, NoHistory, check_out
 
@@ -49,6 +49,10 @@ def test_producer_worker_and_command_line_work_with_current_nodes(programs, tmp_
     with Cluster(tmp_path / "cluster", shards=2) as cluster:
         cluster.wait_ready()
         options = {"cwd": tmp_path, "env": python_environment(PYTHONPATH="", SHOP_URL=cluster.url)}
+
+        def raftmq(*words):
+            return run(programs / "raftmq", *words, "--url", cluster.url, **options)
+
         with (log := tmp_path / "worker.log").open("wb") as output:
             worker = subprocess.Popen(
                 [programs / "celery", "-A", APP.stem, "worker", "-c", "2", "-l", "INFO"],
@@ -59,9 +63,10 @@ def test_producer_worker_and_command_line_work_with_current_nodes(programs, tmp_
             )
         try:
             results = json.loads(run(programs / "python", APP.name, **options))
-            workers = run(programs / "raftmq", "worker", "list", "--url", cluster.url, **options)
-            runs = run(programs / "raftmq", "task", "list", "--url", cluster.url, **options)
-            run(programs / "raftmq", "status", "--url", cluster.url, **options)
+            # A worker reports itself periodically, so it may not be listed yet.
+            eventually(lambda: "celery@" in raftmq("worker", "list"), READY_S, "the worker")
+            eventually(lambda: "square" in raftmq("task", "list"), READY_S, "its runs")
+            raftmq("status")
         finally:
             worker.terminate()
             code = worker.wait(READY_S)
@@ -72,4 +77,3 @@ def test_producer_worker_and_command_line_work_with_current_nodes(programs, tmp_
     assert versions.pop("celery").startswith("5.6.")
     assert versions == {"python": "3.12", "raftmq": "0.5.0"}
     assert results == {"chain": 81, "chord": 285, "failure": "ValueError('no card')"}
-    assert "celery@" in workers and "square" in runs
