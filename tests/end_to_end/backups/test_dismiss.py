@@ -14,7 +14,7 @@ from tests.kombu_transport.lifecycle.backends import backend_settings
 from tests.support.celery_worker import Worker, lines_of
 from tests.support.cluster import ROOT, Cluster, eventually
 from tests.support.long_variants import long_case
-from tests.upgrade.earlier import V0_4, check_out
+from tests.upgrade.earlier import LATEST, check_out
 
 pytestmark = pytest.mark.slow
 
@@ -50,7 +50,7 @@ def runs(folder):
 
 
 @pytest.mark.parametrize(
-    ("backend", "release"), [("redis", V0_4), ("raftmq", None), long_case("raftmq", V0_4)]
+    ("backend", "release"), [("redis", LATEST), ("raftmq", None), long_case("raftmq", LATEST)]
 )
 def test_dismissed_tasks_trigger_nothing(tmp_path, backend, release):
     file = tmp_path / "shop.backup"
