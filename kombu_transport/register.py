@@ -4,7 +4,7 @@ Kombu has no entry point group for transports, but it loads the `kombu.serialize
 `kombu.serialization` is imported. Celery and every producer or consumer import that module. An
 application that imports only `kombu.Connection` must import `kombu_transport` explicitly. So must
 an application packaged without entry points, in which case this module also registers the result
-backend and the commands with Celery.
+backend and the worker's options with Celery.
 
 This module is loaded while Kombu is being imported, and an error here would break Celery, so it
 imports the rest of the package as late as possible. It must not import `broker` (see
@@ -20,7 +20,6 @@ from kombu_transport.install import install_for_apps, install_with_first_app
 from kombu_transport.name_collision import collision_message
 lazy from broker.errors import ConfigError
 lazy from kombu_transport.blocked_transport import BlockedTransport
-lazy from kombu_transport.plugin import raftmq
 
 SCHEME = "raftmq"
 SCHEMES = (SCHEME, "raftmqs")
@@ -91,11 +90,10 @@ def _reject_http_url() -> str:
 
 
 def _register_with_celery() -> None:
-    """Register the result backend and commands with Celery when entry points are missing.
+    """Register the result backend and the worker's options when entry points are missing.
 
     The beat scheduler cannot be registered, because Celery has no alias table for schedulers.
-    Commands can be added only if Celery's command line is already loaded. See
-    docs/reference/celery.md.
+    See docs/reference/celery.md.
     """
     try:
         from celery.app.backends import BACKEND_ALIASES
@@ -103,6 +101,5 @@ def _register_with_celery() -> None:
         return
     for scheme in SCHEMES:
         BACKEND_ALIASES.setdefault(scheme, BACKEND)
-    program = sys.modules.get("celery.bin.celery")
-    if program is not None:
-        program.celery.add_command(raftmq)
+    if "celery.bin.celery" in sys.modules:
+        import kombu_transport.plugin  # noqa: F401

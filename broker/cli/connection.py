@@ -6,6 +6,7 @@ from contextlib import contextmanager
 
 import click
 
+from broker.cli import application
 from broker.cli.addresses import client_url, http_ports, with_nodes
 from broker.cli.confirmation import confirm as confirm
 from broker.cli.confirmation import dry_run_option as dry_run_option
@@ -25,7 +26,6 @@ from broker.errors import (
     RaftMQError,
     Unavailable,
 )
-from broker.system.application_settings import application_settings
 lazy from broker.client import Client
 lazy from broker.client.session.durations import parse_duration
 lazy from broker.wire.rate_spellings import parse_rate
@@ -75,8 +75,7 @@ def connected(url: str) -> Iterator[Client]:
 
 def _open_client(url: str) -> Client:
     """Return a connected client, discovering the client port if the URL has the HTTP port."""
-    application = application_settings()
-    settings = application.client_options if application else {"name": "raftmq"}
+    settings = application.current.client_options if application.current else {"name": "raftmq"}
     client = Client(url, **settings)
     try:
         return client.open()
@@ -97,7 +96,7 @@ def _advice(error: RaftMQError) -> str:
             return " with `raftmq queue create` and `raftmq queue bind`"
         case ConnectFailed(_stage="session"):
             return "; run `raftmq doctor` to find the cause"
-        case ConnectFailed(_stage="dial") if application_settings():
+        case ConnectFailed(_stage="dial") if application.current:
             return "; check that a node is running there"
         case ConnectFailed(_stage="dial"):
             return (

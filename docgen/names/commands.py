@@ -14,7 +14,7 @@ import click
 from celery.bin.worker import worker
 
 from broker.cli import cli
-from kombu_transport.plugin import raftmq
+from raftmq.celery_plugin import raftmq
 
 _KINDS = {
     "integer range": "integer",

@@ -37,7 +37,7 @@ from docgen.reference.bodies import bodies
 from docgen.reference.numbers import sections
 from kombu_transport.config.findings import SUBJECTS_SHOWN_MAX
 from kombu_transport.config.rules import Level, Rule
-from kombu_transport.plugin import raftmq as celery_raftmq
+from raftmq.celery_plugin import raftmq as celery_raftmq
 
 FOLDER = Path(__file__).resolve().parents[2] / "docs" / "reference"
 NUMBERS = Path(__file__).with_name("protocol-numbers.md")

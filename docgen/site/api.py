@@ -41,7 +41,7 @@ def api_pages() -> dict[str, str]:
             heading = ":orphan:\n\n" + _heading(name, f"currentmodule:: {source}")
             pages[f"api/raftmq/{name}.rst"] = heading + _entry(import_module(source), name)
     for found in pkgutil.walk_packages(raftmq.__path__, "raftmq."):
-        if found.name == "raftmq.pytest_plugin":  # needs pytest, and exports no names
+        if found.name.endswith("_plugin"):  # loaded by pytest or Celery, and exports no names
             continue
         module = import_module(found.name)
         if entries := "".join(_entry(module, name) for name in getattr(module, "__all__", ())):

@@ -3,7 +3,8 @@
 import builtins
 import re
 
-from sphinx.addnodes import document, pending_xref
+from docutils.nodes import document
+from sphinx.addnodes import pending_xref
 from sphinx.application import Sphinx
 
 import raftmq.errors

@@ -1,6 +1,6 @@
 """The `celery -A app raftmq check` command.
 
-Like `kombu_transport.plugin`, which registers it, this module imports `broker` only when it runs.
+Like `raftmq.celery_plugin`, which registers it, this module imports `broker` only when it runs.
 """
 
 import json

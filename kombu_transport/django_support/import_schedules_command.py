@@ -1,6 +1,6 @@
 """The `celery -A app raftmq import-schedules` command.
 
-Like `kombu_transport.plugin`, which registers it, this module imports `broker` only when it runs.
+Like `raftmq.celery_plugin`, which registers it, this module imports `broker` only when it runs.
 """
 
 from collections import Counter

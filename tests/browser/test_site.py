@@ -140,5 +140,3 @@ def test_copy_button_copies_code_without_prompts_or_output(page: Any, site_url: 
     assert copy("docs/guides/debugging-failures", f"$ {command}") == command
     assert re.search(r"curl .*\\\n +\S", copy("docs/guides/http", '"dry_run"'))
     assert copy("docs/reference/installation", "# systemctl disable").startswith("systemctl")
-
-

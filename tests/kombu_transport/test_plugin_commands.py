@@ -174,5 +174,5 @@ def test_sigterm_stops_command_and_its_named_session(client, start):
     process = start("queue list --watch")
     eventually(lambda: any(each["connected"] for each in sessions()), 30, "the session")
     process.terminate()
-    process.communicate(timeout=10)  # the pipes stay open for as long as the command runs
-    assert process.returncode == 128 + signal.SIGTERM
+    process.communicate(timeout=10)
+    assert process.returncode == -signal.SIGTERM

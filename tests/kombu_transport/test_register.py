@@ -108,6 +108,9 @@ def test_cli_extensions_work_without_entry_points(packed: Callable[..., str]) ->
     assert "--raftmq-ready-file" in worker
     program = "import celery.bin.celery, packed_app; packed_app.app.start(['raftmq', '--help'])"
     assert "Run a RaftMQ command" in packed("-c", program)
+    frozen = "import sys; sys.frozen, sys.executable = True, '/bin/false'; " + program
+    frozen = frozen.replace("['raftmq', ", "['-b', 'raftmq://127.0.0.1:1', 'raftmq', 'queue', ")
+    assert "Usage: raftmq queue" in packed("-c", frozen)
 
 
 @pytest.mark.slow
@@ -139,7 +142,7 @@ def test_entry_point_registers_no_encoder() -> None:
 def test_importing_plugin_does_not_load_client() -> None:
     """Celery imports the plugin for every command, regardless of the broker."""
     program = (
-        "import sys, kombu_transport.plugin; "
+        "import sys, raftmq.celery_plugin; "
         "print([name for name in ('broker.client', 'zmq') if name in sys.modules])"
     )
     assert run(program) == "[]"

@@ -16,7 +16,7 @@ import pytest
 
 from broker.cli import cli
 from broker.config import Config
-from kombu_transport.plugin import raftmq as celery_raftmq
+from raftmq.celery_plugin import raftmq as celery_raftmq
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [

@@ -33,7 +33,7 @@ from broker.wire.access import Role
 from broker.wire.mutes import MUTES
 from broker.wire.tasks import COARSE_MS, FINE_MS
 from docgen.reference.pages import endpoints
-from kombu_transport import plugin
+from raftmq import celery_plugin
 from tests.end_to_end.http_calls import ADMIN, WAIT_S, ask, basic, client_of
 from tests.end_to_end.personal_data.secrets_app import ARGUMENT, ERROR, TENANT, create_app
 from tests.support.celery_worker import Worker
@@ -323,9 +323,9 @@ def test_commands_show_secrets_to_app_role(shop: Shop, command: str, secret: str
 def test_celery_commands_show_only_what_the_role_allows(shop: Shop, user: str) -> None:
     found = {}
     with create_app(shop.url(user)) as app:
-        for words in invocations(plugin.raftmq):
+        for words in invocations(celery_plugin.raftmq):
             context = CLIContext(app, no_color=True, workdir=None)
-            result = CliRunner().invoke(plugin.raftmq, words, obj=context)
+            result = CliRunner().invoke(celery_plugin.raftmq, words, obj=context)
             found[" ".join(words)] = f"{result.output}{result.exception!r}"
     assert "waiting" in found["queues"] or user == "rival"
     assert_shown(found, USERS[user].may_see - {ERROR})  # they do not read the history
