@@ -29,8 +29,8 @@ PREPARE: Final = (
 )
 """Idempotent commands that put the written files into effect."""
 _OTHER_PYTHON: Final = (
-    "create the environment again with a Python from the system's packages, or from uv with "
-    "UV_PYTHON_INSTALL_DIR=/opt/python; see `raftmq manual cluster#install-three-nodes`"
+    "create the environment again with a Python from the system's packages, or with one in "
+    "/opt/python; see `raftmq manual cluster#install-three-nodes`"
 )
 _REINSTALL: Final = "install RaftMQ in /opt/raftmq; see `raftmq manual cluster#install-three-nodes`"
 

@@ -60,7 +60,7 @@ def _commands(page: Path) -> list[list[str]]:
 
 def _parse(words: list[str]) -> None:
     """Raise `click.UsageError` if the command or one of its options does not exist."""
-    is_own = words[0] == "celery" and words[1] in celery_raftmq.commands
+    is_own = words[0] == "celery" and not celery_raftmq.commands.keys().isdisjoint(words[1:2])
     command: click.Command = celery_raftmq if is_own else cli
     # Pass the context settings, because a command caches the help option of its first context.
     context = click.Context(command, info_name=words[0], **command.context_settings)

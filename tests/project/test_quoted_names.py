@@ -34,6 +34,7 @@ FOREIGN = {
     *("get_redis_connection", "make_key"),
     # Applications.
     *("AIRFLOW__CELERY__BROKER_URL", "AIRFLOW__CELERY__RESULT_BACKEND", "CeleryExecutor"),
+    *("--skip-checks", "CELERY_SKIP_CHECKS"),
     *("PRETALX_CELERY_BACKEND", "PRETALX_CELERY_BROKER", "RESULTS_BACKEND", "SSL_ACTIVE"),
     # Other tools.
     "lazy_imports",
