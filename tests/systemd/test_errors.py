@@ -86,7 +86,7 @@ def test_lack_of_root_is_rejected(machine):
 def test_python_in_home_directory_is_rejected(machine):
     """As with uv, the environment is in the right place, but links to a Python in /root."""
     machine.run("cp -a /opt/host-python .; ln -sf /root/host-python/bin/python3 /opt/raftmq/bin/")
-    assert_rejected(machine, NEW, "Python at /root/host-python", "UV_PYTHON_INSTALL_DIR")
+    assert_rejected(machine, NEW, "Python at /root/host-python", "/opt/python")
 
 
 def test_lack_of_systemd_is_rejected(machine):

@@ -27,7 +27,7 @@ def test_lack_of_root_gives_command_that_sudo_finds(monkeypatch):
 @pytest.mark.parametrize("name", ["executable", "base_prefix"])
 def test_hidden_python_is_not_blamed_on_the_package(monkeypatch, name):
     monkeypatch.setattr(sys, name, UV_PYTHON)
-    with pytest.raises(ConfigError, match=f"Python at {UV_PYTHON}.*/root: .*UV_PYTHON_INSTALL_DIR"):
+    with pytest.raises(ConfigError, match=f"Python at {UV_PYTHON}.*/root: .*/opt/python"):
         systemd.check_program(layout.PROGRAM)
 
 
