@@ -7,7 +7,7 @@ Nodes are removed before Kubernetes deletes their pods. They are also added befo
 because `helm upgrade --wait` runs no later hook until those pods are ready. Every step is
 idempotent, so an upgrade that has timed out can be repeated.
 
-The chart can be used with any image since 0.2.0, so this file imports only names of that release.
+The chart also works with the previous release's image, so this file imports only names that it has.
 """
 
 import argparse
@@ -179,11 +179,11 @@ def check_health(cluster: Cluster) -> str:
 def must_repair_first(cluster: Cluster) -> bool:
     """Return whether to skip `resize`: the pods stay, and a move may wait for a failed one."""
     listed: str = cluster.settings["cluster_nodes"]
-    previous = os.environ.get("PREVIOUS_NODES")  # unknown after the chart of 0.2.0
+    previous = os.environ.get("PREVIOUS_NODES")
     try:
         members = cluster.members()
     except Obstacle:
-        return previous in (listed, None)
+        return previous == listed
     check_permanent_settings(cluster.settings, members)
     try:
         check_ready(cluster, members)
@@ -201,12 +201,6 @@ def resize(cluster: Cluster, release: str, *, until_settled: bool) -> str:
     own = {name for name in nodes if re.fullmatch(rf"{re.escape(release)}-\d+", name)}
     surplus = own.difference(cluster.pods, leaving)
     missing = [peer for name, peer in cluster.pods.items() if name not in nodes]
-    if "stand_ins" not in members:  # 0.2.0, to which a removed name cannot return either
-        if set(cluster.pods).difference(node["node"] for node in members["nodes"]):
-            raise Refused(
-                "0.2.0 cannot add nodes by itself: upgrade the image before raising `nodes`"
-            )
-        missing = []
     if surplus:
         # A node that is down goes first, because moves may be waiting for it.
         name = max(surplus, key=lambda name: (not nodes[name]["connected"], name))

@@ -6,7 +6,6 @@ Nodes run on uvloop, whose transports do not derive from asyncio's classes.
 import asyncio
 import socket
 import ssl
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 
@@ -56,8 +55,6 @@ def contexts(
     """Return the server and client TLS contexts, or None for plain HTTP."""
     if request.param == "clear":
         return None, None
-    if sys.version_info < (3, 11) and "asyncio" in request.node.name:
-        pytest.skip("this loop cannot limit the end of TLS")
     return server_context(trust, NAMES), client_context(trust, NAMES)
 
 

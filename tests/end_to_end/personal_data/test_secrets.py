@@ -16,7 +16,6 @@ from urllib.parse import quote, urlencode
 
 import click
 import pytest
-from celery.bin.base import CLIContext
 from click.testing import CliRunner
 
 from broker import protocol as p
@@ -33,7 +32,6 @@ from broker.wire.access import Role
 from broker.wire.mutes import MUTES
 from broker.wire.tasks import COARSE_MS, FINE_MS
 from docgen.reference.pages import endpoints
-from raftmq import celery_plugin
 from tests.end_to_end.http_calls import ADMIN, WAIT_S, ask, basic, client_of
 from tests.end_to_end.personal_data.secrets_app import ARGUMENT, ERROR, TENANT, create_app
 from tests.support.celery_worker import Worker
@@ -317,18 +315,6 @@ def test_commands_show_only_what_the_role_allows(shop: Shop, user: str, tmp_path
 )
 def test_commands_show_secrets_to_app_role(shop: Shop, command: str, secret: str) -> None:
     assert secret in secrets_in(run(shop.url("shop"), command.split()))
-
-
-@pytest.mark.parametrize("user", USERS)
-def test_celery_commands_show_only_what_the_role_allows(shop: Shop, user: str) -> None:
-    found = {}
-    with create_app(shop.url(user)) as app:
-        for words in invocations(celery_plugin.raftmq):
-            context = CLIContext(app, no_color=True, workdir=None)
-            result = CliRunner().invoke(celery_plugin.raftmq, words, obj=context)
-            found[" ".join(words)] = f"{result.output}{result.exception!r}"
-    assert "waiting" in found["queues"] or user == "rival"
-    assert_shown(found, USERS[user].may_see - {ERROR})  # they do not read the history
 
 
 # --- The client protocol ------------------------------------------------------------------

@@ -5,7 +5,6 @@ import os
 import signal
 import urllib.request
 
-import celery
 import pytest
 from celery.exceptions import TaskRevokedError
 from click.testing import CliRunner
@@ -128,8 +127,6 @@ def test_worker_without_inbox_is_named_without_waiting(cluster):
 @pytest.mark.parametrize("pool", ["prefork", "spawn"])
 def test_pool_processes_show_every_kind_of_hang(cluster, shop, pool):
     """Each task after the first runs in a process that replaces a terminated one."""
-    if pool == "spawn" and celery.VERSION[:2] < (5, 7):
-        pytest.skip("Celery can spawn pool processes only since 5.7")
     with shop.pool_worker("spawn" if pool == "spawn" else "processes", task_acks_late=True):
         for how in LINES:
             id = shop.hang("spawn" if pool == "spawn" else "processes", how)

@@ -122,8 +122,7 @@ def test_pool_is_resized_without_losing_a_task(cluster, tmp_path, pool):
         operator.reconnect()
         seen = operator.show()
         assert (seen["concurrency"], len(seen["recent"])) == (3, 3)
-        if pool != "gevent" or celery.VERSION >= (5, 7):  # earlier ones count only busy slots
-            assert seen["prefetch"] == 6
+        assert seen["prefetch"] == 6
     records = [each for each in audit_log(cluster) if each["what"].get("name") == operator.name]
     assert [(each["did"], each["what"]["concurrency"]) for each in records] == [
         ("resize worker", 3),

@@ -25,7 +25,6 @@ class Described(hook.Cluster):
             "cluster": "raftmq",
             "settled": settled,
             "moving": [],
-            "stand_ins": [],
             "replication_factor": 3,
         }
         self.changes = []
@@ -74,19 +73,6 @@ def test_resize_continues_from_any_state(states, settled, changes, is_done):
 def test_nodes_outside_the_release_are_not_removed():
     cluster = Described("member member member")
     cluster.states["mq-east-4"] = "member"
-    assert hook.resize(cluster, "mq", until_settled=True) == ""
-
-
-def test_nodes_of_0_2_are_not_scaled_up():
-    cluster = Described("member member")
-    del cluster.fields["stand_ins"]
-    with pytest.raises(hook.Refused, match="upgrade the image before"):
-        hook.resize(cluster, "mq", until_settled=True)
-
-
-def test_removed_name_does_not_block_upgrade_from_previous_release():
-    cluster = Described("member removed member")
-    del cluster.fields["stand_ins"]
     assert hook.resize(cluster, "mq", until_settled=True) == ""
 
 
