@@ -9,18 +9,12 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterable
-from importlib import metadata
 from pathlib import Path
-
-from packaging.requirements import Requirement
-from packaging.utils import canonicalize_name
 
 from broker.cli.node import python_build
 from tests.support.cluster import ROOT
 
 FOLDER = ROOT / "build" / "optimized-python"
-ADDED = ROOT / "build" / "optimized-python-packages"
-"""Directory for packages that only the other interpreter needs; kept so that pip runs once."""
 PLACES = os.pathsep.join(("/usr/bin", "/usr/local/bin", "/opt/homebrew/bin"))
 _IS_SLOW = f"import runpy; exit(runpy.run_path({python_build.__file__!r})['is_slow_here']())"
 
@@ -33,44 +27,14 @@ def find_optimized() -> str | None:
     return found
 
 
-def missing_requirements(version: str, places: list[str]) -> list[str]:
-    """Return the missing requirements of the packages in `places` under Python `version`.
-
-    For example, `redis` needs `async-timeout` up to Python 3.11.2, which Debian 12 ships.
-    """
-    packages = list(metadata.distributions(path=places))
-    there = {canonicalize_name(package.name) for package in packages}
-    texts = {text for package in packages for text in package.requires or ()}
-    return sorted(
-        f"{needed.name}{needed.specifier}"
-        for needed in (Requirement(text) for text in texts if "python_full_version" in text)
-        if canonicalize_name(needed.name) not in there
-        and needed.marker is not None
-        and needed.marker.evaluate({"python_full_version": version, "extra": ""})
-    )
-
-
-def _add_lacking(python: str) -> None:
-    asked = [python, "-c", "import platform; print(platform.python_version())"]
-    if needed := missing_requirements(
-        subprocess.check_output(asked, text=True).strip(), _borrowed()
-    ):
-        print(f"{python} also needs {' '.join(needed)}: pip installs it into {ADDED}", flush=True)
-        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-        subprocess.run([*pip, "--target", str(ADDED), *needed], check=False)
-
-
-def _borrowed() -> list[str]:
-    return [*(each for each in sys.path if Path(each).name == "site-packages"), str(ADDED)]
-
-
 def environment_of(python: str, folder: Path) -> str:
     """Create a virtual environment that shares this one's packages, and return its Python."""
     shutil.rmtree(folder, ignore_errors=True)
     subprocess.run([python, "-m", "venv", "--without-pip", str(folder)], check=True)
     (packages,) = folder.glob("lib/python*/site-packages")
+    borrowed = [each for each in sys.path if Path(each).name == "site-packages"]
     (packages / "borrowed.pth").write_text(
-        "".join(f"import site; site.addsitedir({each!r})\n" for each in _borrowed())
+        "".join(f"import site; site.addsitedir({each!r})\n" for each in borrowed)
     )
     return str(folder / "bin" / "python")
 
@@ -83,7 +47,6 @@ def run_optimized() -> None:
     if python is None:
         print(python_build.SLOW, file=sys.stderr)
         return
-    _add_lacking(python)
     python = environment_of(python, FOLDER)
     os.execv(python, [python, *sys.orig_argv[1:]])
 

@@ -6,11 +6,11 @@ dependencies have not changed.
 
 import shutil
 import subprocess
+import tarfile
 from collections.abc import Sequence
 from pathlib import Path
 
 from tests.support import warm_start
-from tests.support.archives import open_archive
 from tests.support.cluster import ROOT, Cluster, ClusterNode, python_environment
 from tests.support.warm_start import Process, Starter
 
@@ -34,7 +34,7 @@ def check_out(folder: Path, commit: str = LATEST, paths: Sequence[str] = PACKAGE
         raise NoHistory(f"git is required to check out {commit}") from None
     if done.returncode:
         raise NoHistory(f"commit {commit} not found (shallow clone?): {done.stderr.strip()}")
-    with open_archive(f"{folder}.tar") as archive:
+    with tarfile.open(f"{folder}.tar") as archive:
         archive.extractall(folder)
     (support := folder / "tests" / "support").mkdir(parents=True, exist_ok=True)
     shutil.copy(warm_start.__file__, support)  # needed to start the old version too

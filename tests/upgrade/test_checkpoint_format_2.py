@@ -15,7 +15,6 @@ from broker.client import Client, TaskFilter, erase_runs
 from broker.core.shard.machine import format_of
 from broker.wire.task_ends import RESULT_KEY, EndState, TaskEnd
 from tests.end_to_end.storage.disks import erase, open_store, places_of
-from tests.support.archives import open_archive
 from tests.support.cluster import Cluster, eventually
 from tests.upgrade.earlier import MixedVersionCluster, check_out
 
@@ -33,7 +32,7 @@ def result(number: int) -> bytes:
 def test_format_2_opens_whole_and_can_be_erased(tmp_path):
     cluster = Cluster(tmp_path, nodes=1, shards=2)
     (node,) = cluster.nodes
-    with open_archive(ARCHIVE) as directory:
+    with tarfile.open(ARCHIVE) as directory:
         directory.extractall(node.data_dir)
     with open_store(node.data_dir) as store:
         assert format_of(store.group(1).chunk(0)) == 2

@@ -1,6 +1,7 @@
 """Tests that current nodes recover the data of an old three-node cluster that was killed."""
 
 import json
+import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,7 +11,6 @@ from click.testing import CliRunner
 from broker.cli import cli
 from broker.client import Client
 from broker.errors import ConfigError, NotFound, ResourceLocked
-from tests.support.archives import open_archive
 from tests.support.cluster import Cluster, eventually
 from tests.upgrade import leftovers
 from tests.upgrade.leftovers import MOVED, SETTLED, TASK, YEAR_2100_MS
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("cluster")
-    with open_archive(DIRECTORIES) as directories:
+    with tarfile.open(DIRECTORIES) as directories:
         directories.extractall(folder / "left")
     return folder
 
@@ -51,7 +51,7 @@ def client(folder: Path) -> Iterator[Client]:
 
 
 def test_backup_can_be_recovered_from_one_disk(tmp_path: Path) -> None:
-    with open_archive(DIRECTORIES) as directories:
+    with tarfile.open(DIRECTORIES) as directories:
         directories.extractall(tmp_path)
     words = ["--data-dir", str(tmp_path / "n1"), "--accept-loss", "test"]
     other = tmp_path / "orders.csv"

@@ -22,7 +22,6 @@ from broker.installation import layout
 from broker.installation.certificates import CLOCK_SKEW, certificate_fault, load_pair
 from broker.installation.cluster_file import read_cluster_file
 from tests.broker.installation.commands import init, install, invoke
-from tests.support.archives import open_archive
 from tests.support.cluster import python_environment
 from tests.upgrade.earlier import RELEASES, V0_4, check_out
 
@@ -43,7 +42,7 @@ def archive_of(commit: str) -> Path:
 @pytest.fixture(params=RELEASES[RELEASES.index(V0_4) :])
 def written(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[dict[str, Any]]:
     """Extract a release's file and yield its JSON, on a day on which its CAs are valid."""
-    with open_archive(archive_of(request.param)) as archive:
+    with tarfile.open(archive_of(request.param)) as archive:
         archive.extractall(tmp_path)
     ca, _ = load_pair(read_cluster_file(tmp_path / FILE).cas[-1])
     with time_machine.travel(ca.not_valid_before_utc + CLOCK_SKEW):

@@ -1,6 +1,7 @@
 """Tests that the current version loads data directories and backups of earlier releases."""
 
 import lzma
+import tarfile
 from collections.abc import Iterator
 from datetime import UTC
 from itertools import count
@@ -25,7 +26,6 @@ from broker.wire.commands import Batch
 from broker.wire.features import OLDEST_PEER
 from kombu_transport import schedules
 from tests.end_to_end.storage.disks import open_store, resume
-from tests.support.archives import open_archive
 from tests.support.cluster import Cluster, eventually
 from tests.support.commands import raftmq
 from tests.upgrade.earlier import RELEASES, SECOND, V0_2, V0_3, V0_4, V0_5
@@ -60,7 +60,7 @@ def cluster_from(name: str, folder: Path) -> Cluster:
     cluster = Cluster(folder, nodes=1, shards=3)
     node = cluster.nodes[0]
     if name in DIRECTORIES:
-        with open_archive(HERE / name) as directory:
+        with tarfile.open(HERE / name) as directory:
             directory.extractall(node.data_dir)
     else:
         cluster.settings["RAFTMQ_HOLD_UPGRADES"] = "true"  # it must not block an older backup

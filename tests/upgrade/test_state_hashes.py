@@ -6,6 +6,7 @@
 
 import json
 import lzma
+import tarfile
 import tempfile
 from pathlib import Path
 
@@ -19,7 +20,6 @@ from broker.core.shard.shard import has_commands
 from broker.server.services import MACHINES
 from broker.wire.commands import Batch
 from tests.end_to_end.storage.disks import open_store
-from tests.support.archives import open_archive
 
 HERE = Path(__file__).parent
 HASHES = HERE / "state-hashes.json"
@@ -47,7 +47,7 @@ def replayed(name, folder):
         (file := folder / "backup").write_bytes(lzma.decompress((HERE / name).read_bytes()))
         with Backup(file) as backup:
             return [replay_shard(backup, backup.end, end, "").machine for end in backup.end.shards]
-    with open_archive(HERE / name) as archive:
+    with tarfile.open(HERE / name) as archive:
         archive.extractall(folder)
     files = sorted(folder.rglob("data.mdb"))
     return [machine for file in files for machine in replayed_directory(file.parent)]

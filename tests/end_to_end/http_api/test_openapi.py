@@ -14,7 +14,7 @@ from hypothesis.errors import Unsatisfiable
 from tests.end_to_end.http_calls import done
 from tests.support.cluster import Cluster
 
-schemathesis = pytest.importorskip("schemathesis", reason="requires `[dev]` and Python 3.11")
+schemathesis = pytest.importorskip("schemathesis", reason="requires the `dev` group")
 
 pytestmark = pytest.mark.long
 
