@@ -9,6 +9,7 @@ they run.
 import os
 import sys
 from typing import Any
+lazy from difflib import get_close_matches
 
 import click
 from celery.bin.base import handle_preload_options
@@ -32,7 +33,8 @@ class _Group(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[0] in self.commands or ctx.resilient_parsing:
+        # For a typing error, click suggests the command.
+        if get_close_matches(args[0], self.commands, cutoff=0.8) or ctx.resilient_parsing:
             return super().resolve_command(ctx, args)
         return args[0], _forward, ["--", *args]
 

@@ -87,7 +87,7 @@ def _record_response(answers: dict[str, JoinAnswer], node: str, frame: bytes) ->
 def _is_decided(answer: JoinAnswer) -> bool:
     """Return whether the responding node belongs to a cluster.
 
-    A node that runs an older version is assumed to belong to one.
+    A node that names no cluster is assumed to belong to one.
     """
     return answer.founds is None or answer.exists
 

@@ -155,7 +155,8 @@ def parse_datetime(text: str) -> datetime:
 
     `datetime.fromisoformat` alone reads 2030-01-31+02:00 as 02:00, and 08-15 as 08:00-15:00.
     """
-    if _TIME_START.match(time := text.strip().upper()):
+    time = re.sub(r"(?<=[T ])(?=\d:)", "0", re.sub(" ?UTC$", "Z", text.strip().upper()))
+    if _TIME_START.match(time):
         with suppress(ValueError):
             return datetime.fromisoformat(time)
     raise ConfigError(f"at: {excerpt(text)!r} is not a time such as 2030-01-31T08:00")

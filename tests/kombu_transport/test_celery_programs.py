@@ -243,7 +243,7 @@ def flower(
     triple: Cluster, worker: Worker, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Ask]:
     """A function that calls Flower's API and returns the response, or None on an HTTP error."""
-    pytest.importorskip("flower", reason="Flower is not installed: pip install 'raftmq[dev]'")
+    pytest.importorskip("flower", reason="requires the `dev` group")
     port = free_port()
     words = ("flower", "--address=127.0.0.1", f"--port={port}", "--inspect_timeout=2000")
     open_api = {"FLOWER_UNAUTHENTICATED_API": "true"}

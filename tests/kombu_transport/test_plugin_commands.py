@@ -139,6 +139,10 @@ def test_unknown_command_or_other_address_is_rejected(client, run, line):
     assert waiting(client) == 2
 
 
+def test_misspelled_command_of_the_application_is_suggested(run):
+    assert "Did you mean 'check'" in run("chek", 2)
+
+
 def test_commands_without_address_are_rejected(run):
     def connects(command):
         below = command.commands.values() if isinstance(command, click.Group) else ()

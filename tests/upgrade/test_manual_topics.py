@@ -12,10 +12,9 @@ from click.testing import CliRunner
 
 from broker.cli.commands.manual import files, manual
 from tests.support.cluster import ROOT
+from tests.upgrade.earlier import LATEST
 
 pytestmark = pytest.mark.slow
-
-PREVIOUS = "24efbae7"
 
 
 @pytest.fixture(autouse=True)
@@ -26,12 +25,12 @@ def list_files_once(monkeypatch: pytest.MonkeyPatch) -> None:
 def read_release(*folders: str, containing: str = "") -> dict[str, str]:
     """Return the matching lines of each text file of the previous release, by its path."""
     git = ["git", "-C", str(ROOT)]
-    if not shutil.which("git") or subprocess.call([*git, "cat-file", "-e", PREVIOUS]):
-        pytest.skip(f"commit {PREVIOUS} not found (shallow clone?)")
-    grep = [*git, "grep", "-zIE", "--no-line-number", containing, PREVIOUS, "--", *folders]
+    if not shutil.which("git") or subprocess.call([*git, "cat-file", "-e", LATEST]):
+        pytest.skip(f"commit {LATEST} not found (shallow clone?)")
+    grep = [*git, "grep", "-zIE", "--no-line-number", containing, LATEST, "--", *folders]
     output = subprocess.check_output(grep, encoding="utf-8")
     texts: dict[str, str] = {}
-    for path, line in re.findall(rf"^{PREVIOUS}:(.*?)\0(.*\n)", output, re.MULTILINE):
+    for path, line in re.findall(rf"^{LATEST}:(.*?)\0(.*\n)", output, re.MULTILINE):
         texts[path] = texts.get(path, "") + line
     return texts
 
@@ -46,7 +45,7 @@ def test_manual_finds_locations_named_in_released_code() -> None:
     sources = read_release(
         "broker", "kombu_transport", "raftmq", "deploy", containing=r"\.md|raftmq manual"
     )
-    del sources["broker/cli/moved_pages.py"]  # lists the pages of earlier releases
+    sources.pop("broker/cli/moved_pages.py", None)  # in 0.5.0, it lists earlier pages
     location = r"[a-z_/-]+\.md\b(?:#[\w-]+)?|(?<=raftmq manual )[a-z][\w/.#-]*\w"
     assert missing(set(re.findall(location, "".join(sources.values())))) == []
 
