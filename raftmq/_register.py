@@ -3,7 +3,6 @@
 import sys
 
 from kombu_transport.register import register as register_transport
-lazy from raftmq.celery_plugin import raftmq
 
 
 def register() -> None:
@@ -13,4 +12,6 @@ def register() -> None:
     """
     register_transport()
     if program := getattr(sys.modules.get("celery.bin.celery"), "celery", None):
+        from raftmq.celery_plugin import raftmq  # not lazy: see `kombu_transport.lazy_names`
+
         program.add_command(raftmq)

@@ -17,6 +17,7 @@ from celery.bin.base import handle_preload_options
 import kombu_transport.plugin  # noqa: F401
 from kombu_transport.check.command import check
 from kombu_transport.django_support.import_schedules_command import import_schedules
+from kombu_transport.lazy_names import hide_lazy_imports
 from kombu_transport.name_collision import collision_message
 lazy from broker.cli import main
 lazy from broker.cli.application import ApplicationSettings
@@ -25,6 +26,8 @@ lazy from broker.client.session.url import render
 lazy from broker.errors import ConfigError
 lazy from kombu_transport.config.options import CONNECT_TIMEOUT_S, parse
 lazy from kombu_transport.runtime.client import address_of_app
+
+hide_lazy_imports(__name__)
 
 
 class _Group(click.Group):

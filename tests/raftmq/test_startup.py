@@ -46,18 +46,26 @@ def test_application_loads_few_of_our_modules(tmp_path, program, most):
     assert 0 < len(ours) <= most
 
 
-def test_lazy_imports_resolve_without_django_settings(tmp_path):
-    """Tools such as freezegun read every attribute of every loaded module."""
-    program = f"""
-import importlib, pkgutil
-for package in {PACKAGES}:
-    for found in pkgutil.walk_packages(importlib.import_module(package).__path__, package + "."):
-        if not found.name.endswith(("__main__", ".models")):
-            module = importlib.import_module(found.name)
-            for name in dir(module):
-                try:
-                    getattr(module, name)
-                except Exception as error:
-                    print(found.name, name, repr(error))
+def loaded_by_freezegun(program, folder):
+    """Freeze often, because each time reads every name of the modules that the last one loaded."""
+    freeze = """
+import freezegun, sys
+before = set(sys.modules)
+for _ in range(8):
+    with freezegun.freeze_time("2020-01-01"):
+        pass
+print(*set(sys.modules) - before, file=sys.__stdout__)
 """
-    assert run(program, tmp_path) == ""
+    return [name for name in run(program + freeze, folder).split() if name.startswith(PACKAGES)]
+
+
+@pytest.mark.parametrize("program", [SEND, WORK])
+def test_freezegun_loads_nothing_in_application_on_other_broker(tmp_path, program):
+    assert loaded_by_freezegun(f"{ON_OTHER_BROKER}; {program}", tmp_path) == []
+
+
+def test_freezegun_loads_neither_commands_nor_worker_features_in_pytest(tmp_path):
+    loaded = loaded_by_freezegun("import celery.bin.celery, raftmq.pytest_plugin", tmp_path)
+    assert "broker.client" in loaded  # `dir(raftmq)` lists the public names
+    unwanted = ("broker.cli.", "broker.server", "kombu_transport.worker.patches", "raftlog")
+    assert [name for name in loaded if name.startswith(unwanted)] == []
