@@ -6,6 +6,7 @@ from contextlib import contextmanager
 
 import click
 
+from broker.actions.shell_words import command_line
 from broker.cli import application
 from broker.cli.addresses import client_url, http_ports, with_nodes
 from broker.cli.confirmation import confirm as confirm
@@ -93,9 +94,9 @@ def _advice(error: RaftMQError) -> str:
         case NotFound():
             return _listing_hint(str(error))
         case NoRoute():
-            return " with `raftmq queue create` and `raftmq queue bind`"
+            return f" with `{command_line('queue create')}` and `{command_line('queue bind')}`"
         case ConnectFailed(_stage="session"):
-            return "; run `raftmq doctor` to find the cause"
+            return f"; run `{command_line('doctor')}` to find the cause"
         case ConnectFailed(_stage="dial") if application.current:
             return "; check that a node is running there"
         case ConnectFailed(_stage="dial"):
@@ -104,7 +105,7 @@ def _advice(error: RaftMQError) -> str:
                 "RAFTMQ_URL"
             )
         case DeadlineExceeded():
-            return "; run `raftmq status` to check whether the shard has a leader"
+            return f"; run `{command_line('status')}` to check whether the shard has a leader"
         case AccessRefused() if "may not use virtual host" in str(error):
             return "; or specify another virtual host in the path of the URL"
         case _:
@@ -117,12 +118,12 @@ def _listing_hint(text: str) -> str:
     The code is the same for every kind: see "Fixed phrases" in docs/internals/protocol.md.
     """
     if "to no queue" in text:
-        return "; run `raftmq exchange bindings` to list the bindings"
+        return f"; run `{command_line('exchange bindings')}` to list the bindings"
     found = re.search(r"\b(queue|exchange|policy) '", text)
     if found is None:
         return ""
     plural = {"queue": "queues", "exchange": "exchanges", "policy": "policies"}[found[1]]
-    return f"; run `raftmq {found[1]} list` to list the {plural}"
+    return f"; run `{command_line(f'{found[1]} list')}` to list the {plural}"
 
 
 def seconds(text: str | None, option: str = "--older-than") -> float | None:

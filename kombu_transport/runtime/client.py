@@ -74,4 +74,4 @@ def _require_raftmq(connection: Any) -> None:
     if not has_raftmq_transport(connection):
         kind = connection.get_transport_cls()
         name = getattr(kind, "driver_name", kind)
-        raise ConfigError(f"broker_url is a {name} URL, but this function needs a raftmq:// URL")
+        raise ConfigError(f"broker_url is a {name} URL, but this needs a raftmq:// URL")

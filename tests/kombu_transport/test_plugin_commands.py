@@ -159,6 +159,8 @@ def test_suggested_command_targets_same_cluster_without_password(run):
     output = run("task show unknown", 1, before="--result-backend redis://:hunter2@127.0.0.1:1")
     prefix = "celery -A shop --result-backend 'redis://:***@127.0.0.1:1' raftmq"
     assert f"`{prefix} task list unknown`" in output and "hunter2" not in output
+    assert "`celery -A shop raftmq queue list`" in run("queue browse unknown", 1)
+    assert "`celery -A shop raftmq queue purge`" in run("purge", 2)
 
 
 def test_other_broker_or_invalid_option_is_a_usage_error(run):

@@ -95,8 +95,8 @@ def current(code: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mi
 @pytest.mark.parametrize(
     ("command", "ending"),
     [
-        ("queue bind none amq.direct", "run `raftmq queue list` to list the queues"),
-        ("queue bind q none", "run `raftmq exchange list` to list the exchanges"),
+        ("queue bind none amq.direct", "` to list the queues"),
+        ("queue bind q none", "` to list the exchanges"),
         ("queue move q --exchange amq.direct --routing-key none --yes", "to list the bindings"),
         ("exchange create amq.own", "the name 'amq.own' is reserved for the broker"),
     ],

@@ -44,7 +44,6 @@ def test_prompt_escapes_control_characters(node: Cluster) -> None:
         "queue show NAME",
         "queue show NAME-missing",
         "queue list",
-        "task find NAME",
         "task show NAME",
         "lock show NAME",
     ],

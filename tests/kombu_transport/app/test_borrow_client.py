@@ -28,7 +28,7 @@ def impatient_app(url: str) -> Celery:
 
 def test_other_broker_is_rejected_before_connecting(closed_port: int) -> None:
     app = impatient_app(f"amqp://127.0.0.1:{closed_port}//")
-    with app, pytest.raises(ConfigError, match="is a py-amqp URL, but this function needs"):
+    with app, pytest.raises(ConfigError, match="is a py-amqp URL, but this needs"):
         task_state(app, "absent")
 
 

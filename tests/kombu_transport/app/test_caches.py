@@ -75,5 +75,5 @@ def test_app_cache_rejects_invalid_options_and_other_brokers() -> None:
         app_cache(app, "one", policy="random")
     with pytest.raises(TypeError, match="polici"):
         app_cache(app, "one", polici="lfu")
-    with pytest.raises(ConfigError, match="this function needs a raftmq:// URL"):
+    with pytest.raises(ConfigError, match="this needs a raftmq:// URL"):
         app_cache(app, "one").get("a")
