@@ -140,7 +140,9 @@ def test_upgrade_can_be_rolled_back_while_hold_upgrades_is_set(tmp_path: Path) -
         cluster.earlier = {"n1"}
         cluster.restart(node)
         assert node.process.wait(READY_S) != 0
-        assert "run the version that wrote it" in node.log()
+        # It meets either a checkpoint of the new format or the entry that has finalized.
+        advice = ("run the version that wrote it", "reinstall the later version")
+        assert any(each in node.log() for each in advice)
         cluster.earlier.clear()
         cluster.restart(node)
         cluster.wait_ready()

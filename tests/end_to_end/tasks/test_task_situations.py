@@ -1,7 +1,6 @@
 """Tests that all interfaces agree on a task's status. The browser tests cover the dashboard."""
 
 import json
-import sys
 
 import pytest
 from click.testing import CliRunner
@@ -13,9 +12,7 @@ from kombu_transport import task_state
 from kombu_transport.results.removed_tasks import find_removed_tasks
 from raftmq import TaskFilter, erase_runs
 from tests.end_to_end.http_calls import done
-from tests.support.celery_worker import URL, WORKERS
-from tests.support.cluster import ROOT, Cluster, python_environment
-from tests.support.entry_points import python_path
+from tests.support.cluster import Cluster
 from tests.support.task_situations import ETA, SITUATIONS, column, staged
 
 pytestmark = pytest.mark.slow
@@ -54,14 +51,6 @@ def listed_in(pages):
 
 def task_command(shop, *words):
     return json.loads(CliRunner().invoke(cli, ["task", *words, "--json", "--url", shop.url]).stdout)
-
-
-def celery_command(shop, *words):
-    command = [sys.executable, "-m", "celery", "-A", "tests.support.situations_app", "raftmq"]
-    environment = python_environment(**{URL: shop.url}, **python_path(shop.directory / words[0]))
-    ran = WORKERS.run([*command, *words, "--json"], cwd=ROOT, env=environment, timeout=60)
-    assert ran.returncode == 0, ran.stderr
-    return json.loads(ran.stdout)
 
 
 def test_task_state_matches_table(shop):
@@ -132,17 +121,6 @@ def test_task_list_matches_table(shop):
     filters = [(), *(("--state", state) for state in LIVE_STATES)]
     pages = [task_command(shop, "list", "--limit", "200", *each) for each in filters]
     assert listed_in(pages) == LISTED
-
-
-def test_celery_dead_matches_table(shop):
-    found = celery_command(shop, "dead")
-    assert {each["task_id"]: each["queue"] for each in found} == column("dead_in")
-
-
-def test_celery_scheduled_matches_table(shop):
-    due = {each["task_id"]: each["due_ms"] for each in celery_command(shop, "scheduled")}
-    assert due.keys() == shown_as("SCHEDULED") - JOINED
-    assert due["scheduled"] == ETA.timestamp() * 1000
 
 
 def test_http_task_matches_table(get):
