@@ -17,7 +17,7 @@ def hang_once():
     if not os.path.exists("started"):
         pathlib.Path("started").touch()
         time.sleep(3600)
-    return "recovered"
+    pathlib.Path("finished").touch()
 """
 
 
@@ -50,8 +50,13 @@ class Application:
         self.start_worker()
         assert self.result(task) == "42"
 
-    def assert_recovers_from_killed_worker(self):
+    def assert_recovers_from_killed_worker(self, node):
+        """The task fails and is kept, until the operator retries it on a node."""
         task = self.evaluate("hang_once.delay().id")
         poll(self.machine.path("started").exists, "the task to start")
         self.machine.run("systemctl kill --signal KILL worker")
-        assert self.result(task) == "recovered"
+        error = f"app.AsyncResult({task!r}).get(timeout=90, propagate=False)"
+        assert self.evaluate(f"type({error}).__name__") == "WorkerLostError"
+        assert not self.machine.path("finished").exists()
+        node.run(f"raftmq task retry {task} --yes")
+        poll(self.machine.path("finished").exists, "the retry to finish")

@@ -52,7 +52,7 @@ def test_two_commands_give_secured_cluster_that_survives_reboot(network, names):
 
     application = Application(client, url)
     application.assert_runs(application.send())
-    application.assert_recovers_from_killed_worker()
+    application.assert_recovers_from_killed_worker(nodes[0])
     client.run("systemctl stop worker")
     assert_no_leaks(client)
     for node in nodes:
