@@ -15,8 +15,8 @@ jobs:
       matrix:
         celery: ["5.7", "main"]
     steps:
-      - uses: actions/checkout@v5
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
       - run: make addon-suite PYTHON=python3.15 CELERY=${{ matrix.celery }}

@@ -20,7 +20,7 @@ jobs:
     runs-on: ubuntu-latest
     environment: release
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - name: The tag has the version's number
         run: test "$GITHUB_REF_NAME" = "v$(python3 -c 'import broker.version as v; print(v.NUMBER)')"
       - run: sudo apt-get update && sudo apt-get install --yes qemu-user-static

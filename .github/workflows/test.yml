@@ -18,10 +18,10 @@ jobs:
     env:
       PYTHON: python3.15
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the upgrade tests check out the released commits
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: | # the last is the default; an upgrade test needs the first
             3.12
