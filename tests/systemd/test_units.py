@@ -13,7 +13,10 @@ from tests.systemd.operations import (
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600, func_only=True)]
 
+DETACH = "mv /srv/volume /srv/late; ln -s /dev/null/missing /srv/volume"
 ATTACH = "rm /srv/volume; mv /srv/late /srv/volume"
+# systemd queues this job when a mount's device disappears.
+LOSE = f"{DETACH}; systemctl stop var-lib-raftmq.mount"
 
 
 @pytest.fixture
@@ -29,18 +32,23 @@ def machine(network):
 
 
 def boot_without_volume(machine):
-    machine.run("""
-        systemctl disable raftmq-backup.timer  # so that nothing else can retry the mount
-        mv /srv/volume /srv/late
-        ln -s /dev/null/missing /srv/volume""")
+    machine.run(f"systemctl disable raftmq-backup.timer; {DETACH}")  # it could retry the mount
     machine.shut_down()
     power_on(machine)
-    poll(lambda: "Dependency failed" in machine.run("journalctl -b -u raftmq"), "the failure")
+    wait_for_failed_starts(machine, 1)
+
+
+def failed_starts(machine):
+    return machine.run("journalctl -b -u raftmq").count("Dependency failed")
+
+
+def wait_for_failed_starts(machine, count):
+    poll(lambda: failed_starts(machine) >= count, f"{count} failed starts")
     assert machine.run("ls -A /var/lib/raftmq") == ""
 
 
-def assert_stopped(machine):
-    for unit in ("raftmq-retry", "raftmq"):
+def assert_stopped(machine, units=("raftmq-retry", "raftmq")):
+    for unit in units:
         assert unit_property(machine, unit, "ActiveState") in ("inactive", "failed")
         assert unit_property(machine, unit, "Job") == ""
 
@@ -49,11 +57,46 @@ def test_late_volume_starts_node(machine):
     application = Application(machine, create_cluster(machine, machine))
     task = application.send()
     boot_without_volume(machine)
-    poll(lambda: unit_property(machine, "raftmq-retry", "NRestarts") != "0", "another attempt")
+    wait_for_failed_starts(machine, 3)
     machine.run(ATTACH)
     wait_until_ready(machine)
     application.assert_runs(task)
-    assert unit_property(machine, "raftmq-retry", "ActiveState") == "inactive"
+    assert unit_property(machine, "raftmq-retry", "SubState") == "exited"
+
+
+def test_node_returns_after_its_volume_was_gone(machine):
+    application = Application(machine, create_cluster(machine, machine))
+    machine.run("systemctl disable --now raftmq-backup.timer")
+    crash = "systemctl kill -s KILL raftmq"
+    await_restart = "until systemctl show raftmq | grep SubState=auto-restart; do :; done"
+    losses = (
+        LOSE,
+        f"{crash}; {await_restart}; {LOSE}",  # an I/O error comes before systemd notices
+        f"{DETACH}; umount --lazy /var/lib/raftmq; {crash}",  # systemd stops nothing
+        f"{LOSE}; systemctl stop var-lib-raftmq.mount",  # the device flaps
+    )
+    tasks = []
+    for loss in losses:
+        tasks.append(application.send())
+        before = failed_starts(machine)
+        machine.run(loss)
+        wait_for_failed_starts(machine, before + 1)
+        machine.run(ATTACH)
+        wait_until_ready(machine)
+    application.assert_runs(tasks[0])
+    assert [application.result(task) for task in tasks] == ["42"] * len(losses)
+    machine.run("systemctl start poweroff.target --no-block")  # a later job could cancel this one
+    machine.wait_until_off()
+
+
+def test_stopped_node_does_not_return_with_its_volume(machine):
+    create_cluster(machine, machine)
+    machine.run(f"systemctl disable --now raftmq-backup.timer; systemctl stop raftmq; {LOSE}")
+    assert_stopped(machine)
+    machine.run(f"{ATTACH}; systemctl start raftmq; {LOSE}")
+    wait_for_failed_starts(machine, 1)
+    machine.run(f"systemctl stop raftmq; {ATTACH}; mount -a")
+    assert_stopped(machine)
 
 
 def test_stopped_node_stays_stopped_until_it_is_started(machine):
@@ -72,7 +115,8 @@ def test_invalid_setting_is_not_retried(machine):
     create_cluster(machine, machine)
     machine.run("echo RAFTMQ_PORT=none >> /etc/raftmq.env; systemctl restart raftmq")
     poll(lambda: unit_property(machine, "raftmq", "ActiveState") == "failed", "the node to exit")
-    assert_stopped(machine)
+    poll(lambda: unit_property(machine, "raftmq-retry", "SubState") == "exited", "the last attempt")
+    assert_stopped(machine, ["raftmq"])
 
 
 def test_installation_and_boot_start_backup_but_reload_does_not(network):
