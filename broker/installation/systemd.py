@@ -136,8 +136,19 @@ def run(*command: str) -> str:
     return done.stdout.strip()
 
 
+def _state(unit: str) -> str:
+    return run("systemctl", "show", "--property=ActiveState", "--value", unit)
+
+
 def is_active(unit: str = layout.SERVICE) -> bool:
-    return run("systemctl", "show", "--property=ActiveState", "--value", unit) == "active"
+    return _state(unit) == "active"
+
+
+def remove(unit: str) -> None:
+    """Stop and disable a unit, so that systemd forgets it once its file is deleted."""
+    run("systemctl", "disable", "--now", unit)
+    if _state(unit) == "failed":  # as an interrupted backup is
+        run("systemctl", "reset-failed", unit)
 
 
 def recent_log() -> str:

@@ -116,6 +116,30 @@ def test_uninstalled_machine_can_be_installed_again(network):
     application.assert_runs(application.send())
 
 
+def test_uninstalling_during_backup_leaves_no_failed_unit_and_names_drop_ins(network):
+    [a] = network.boot("a")
+    create_cluster(a, a)
+    drop_ins = (
+        "/etc/systemd/system/raftmq-backup.service.d/slow.conf",
+        "/etc/systemd/system.control/raftmq.service.d/50-MemoryMax.conf",
+    )
+    a.run(f"""
+        systemctl stop raftmq-backup.timer raftmq-backup
+        mkdir $(dirname {drop_ins[0]})
+        printf '[Service]\\nExecStart=sleep 600\\n' > {drop_ins[0]}
+        systemctl daemon-reload
+        systemctl set-property raftmq MemoryMax=4G
+        systemctl start --no-block raftmq-backup""")
+    poll(lambda: a.attempt("pgrep -fx 'sleep 600'").stdout, "the backup's last step")
+    for option in ("--dry-run", "--yes"):
+        output = a.run(f"raftmq uninstall --force {option}")
+        assert f"Keeping your own {', '.join(drop_ins)}," in output
+        assert output.count("Keeping your own") == 1
+    assert a.run("systemctl list-units --all --no-legend --state=active,failed 'raftmq*'") == ""
+    assert a.run("systemctl is-system-running") == "running"
+    assert all(a.path(name).exists() for name in drop_ins)
+
+
 def test_running_node_is_adopted_after_losing_its_record(network):
     a, b = network.boot("a", "b")
     create_cluster(a, a, b)

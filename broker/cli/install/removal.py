@@ -28,6 +28,11 @@ _ROOT: Final = Path("/")
 DATA: Final = _ROOT / layout.DATA
 BACKUPS: Final = Path("/var/lib/raftmq-backup")
 _UNITS: Final = [f"etc/systemd/system/{name}" for name in layout.UNITS]
+_DROP_INS: Final = [  # of `systemctl edit` and `systemctl set-property`
+    Path("/etc/systemd", directory, f"{name}.d")
+    for directory in ("system", "system.control")
+    for name in layout.UNITS
+]
 _FILES: Final = (
     *(layout.SETTINGS, *_UNITS, layout.SYSUSERS, layout.TMPFILES, *layout.PRIVATE_FILES),
     *(layout.CA, layout.CERTIFICATE, layout.FIRST_START, layout.RECORD),
@@ -52,8 +57,8 @@ def uninstall_node(
         if record is not None and settings and not force:
             _check_removed(record.node, http_addresses(settings))
         stored = {DATA: delete_data, BACKUPS: delete_backups}
-        stored = {path: is_deleted for path, is_deleted in stored.items() if _entries(path)}
-        emptied = [path for path, is_deleted in stored.items() if is_deleted]
+        # While the units run, they can still write to an empty directory.
+        emptied = [path for path in stored if stored[path] and (settings or _entries(path))]
         files = _installed_files(installed) if installed else []
         listed = ", ".join(map(str, [*files, *(f"everything in {path}" for path in emptied)]))
         if dry_run or not listed:
@@ -63,14 +68,18 @@ def uninstall_node(
             confirm(f"{risk}Delete {listed}?", yes=yes, alone=not (emptied or force))
             _delete(record, emptied, files)
             echo(f"Deleted {listed}.")
-        for path in stored.keys() - emptied:
+        for path in (path for path in stored if path not in emptied and _entries(path)):
             option = "--delete-backups" if path == BACKUPS else "--delete-data"
             echo(f"Keeping {path}, which has task data and password hashes; {option} deletes it.")
         data = settings.get(variable("data_dir"), "")
         if data.startswith("/") and not Path(data).is_relative_to(DATA):
             echo(f"Keeping {data}, which has task data and password hashes; delete it yourself.")
-        if not dry_run and (others := _entries(_ROOT / layout.DIRECTORY)):
+        ours = {*files, _ROOT / layout.STATE}
+        if others := [each for each in _entries(_ROOT / layout.DIRECTORY) if each not in ours]:
             echo(f"Keeping your own {', '.join(map(str, others))}.")
+        if drop_ins := [each for directory in _DROP_INS for each in _entries(directory)]:
+            names = ", ".join(map(str, drop_ins))
+            echo(f"Keeping your own {names}, which systemd also applies to a later installation.")
         if files:
             echo("If this machine has a copy of the cluster file, delete that too.")
 
@@ -110,8 +119,8 @@ def _check_removed(node: str, addresses: list[str]) -> None:
 def _delete(record: InstallRecord | None, emptied: list[Path], files: list[Path]) -> None:
     for unit in reversed(layout.UNITS):
         if (_ROOT / "etc/systemd/system" / unit).exists():
-            systemd.run("systemctl", "disable", "--now", unit)
-    if DATA in emptied:
+            systemd.remove(unit)
+    if DATA in emptied and DATA.is_dir():
         os.close(take_lock(DATA))  # a node may run under another supervisor
     for entry in (each for path in emptied for each in _entries(path)):  # it may be a mount point
         if entry.is_dir() and not entry.is_symlink():
