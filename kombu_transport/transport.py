@@ -136,23 +136,13 @@ class Transport(base.Transport, RaftMQTransport):
         client = self.client
         address = url.checked_address_of(client)
         chosen = options.parse(client.transport_options)
-        timeout = client.connect_timeout or options.CONNECT_TIMEOUT_S
+        arguments = chosen.client_arguments(client.connect_timeout)
+        timeout = arguments["connect_timeout"]
         reconnection = Reconnection(
             is_worker=getattr(client, WORKER_MARK, False),
             is_limited=options.limits_reconnecting(client.transport_options),
         )
-        broker = Client(
-            url.render(address),
-            timeout=chosen.request_timeout,
-            connect_timeout=timeout,
-            grace=chosen.session_grace,
-            reconnect=chosen.reconnect_timeout,
-            publish_window=chosen.publish_window,
-            publish_window_bytes=chosen.publish_window_bytes,
-            name=chosen.connection_name,
-            silence_grace=chosen.silence_grace,
-            keeps_reconnecting=reconnection,
-        )
+        broker = Client(url.render(address), keeps_reconnecting=reconnection, **arguments)
         try:
             if (call := current_call()) is None:
                 broker.open(timeout)

@@ -24,7 +24,7 @@ lazy from broker.cli.application import ApplicationSettings
 lazy from broker.cli.environment import FILE_NAME
 lazy from broker.client.session.url import render
 lazy from broker.errors import ConfigError
-lazy from kombu_transport.config.options import CONNECT_TIMEOUT_S, parse
+lazy from kombu_transport.config.options import parse
 lazy from kombu_transport.runtime.client import address_of_app
 
 hide_lazy_imports(__name__)
@@ -84,16 +84,8 @@ def _forward(ctx: click.Context, words: tuple[str, ...]) -> None:
 
 def _settings_of(app: Any, words: tuple[str, ...]) -> ApplicationSettings:
     url, chosen = render(address_of_app(app)), parse(app.conf.broker_transport_options)
-    client_options = {
-        "timeout": chosen.request_timeout,
-        "connect_timeout": app.conf.broker_connection_timeout or CONNECT_TIMEOUT_S,
-        "grace": chosen.session_grace,
-        "silence_grace": chosen.silence_grace,
-        "reconnect": chosen.reconnect_timeout,
-        "publish_window": chosen.publish_window,
-        "publish_window_bytes": chosen.publish_window_bytes,
-        "name": chosen.connection_name or "raftmq",
-    }
+    client_options = chosen.client_arguments(app.conf.broker_connection_timeout)
+    client_options["name"] = chosen.connection_name or "raftmq"
     is_typed = tuple(sys.argv[-len(words) :]) == words  # not with `app.start(argv)`
     before = sys.argv[1 : -len(words)] if is_typed else ["raftmq"]
     return ApplicationSettings(url, client_options, ["celery", *before])

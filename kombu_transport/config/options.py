@@ -114,6 +114,19 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     Kombu's other strategies, which can be classes, are reported by `kombu_transport.check`.
     """
 
+    def client_arguments(self, connect_timeout: float | None) -> dict[str, Any]:
+        """Return the keyword arguments of `Client`, given Kombu's `connect_timeout`."""
+        return {
+            "timeout": self.request_timeout,
+            "connect_timeout": connect_timeout or CONNECT_TIMEOUT_S,
+            "grace": self.session_grace,
+            "silence_grace": self.silence_grace,
+            "reconnect": self.reconnect_timeout,
+            "publish_window": self.publish_window,
+            "publish_window_bytes": self.publish_window_bytes,
+            "name": self.connection_name,
+        }
+
 
 _MAY_BE_ZERO = frozenset(
     {"silence_grace", "eta_lead", "crash_limit", "unknown_task_wait", "hung_task_after"}
