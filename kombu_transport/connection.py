@@ -31,6 +31,7 @@ from kombu_transport.contrib.tracing import channel_class
 from kombu_transport.errors import BrokerUnavailable, PublishFailed, translate_error
 from kombu_transport.reconnection import Reconnection
 from kombu_transport.runtime.link import DAY_S, is_background_thread_at_exit
+from kombu_transport.runtime.log_escaping import escape_own_log_records
 from kombu_transport.runtime.shutdown import is_handling_signal, is_shutting_down
 
 logger = logging.getLogger(__name__)
@@ -84,6 +85,7 @@ class Connection:
         kombu_connection: Any,
         reconnection: Reconnection | None = None,
     ) -> None:
+        escape_own_log_records()
         self.reconnection = reconnection or Reconnection()
         self.broker = broker
         self.options = options

@@ -17,7 +17,7 @@ A `ReadAction` has no side effects: it is a GET endpoint, and its command suppor
 Operations that a node performs without a client session are `NodeAction`s (see `nodes.py`).
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from inspect import getdoc
 from typing import Annotated, Any, ClassVar, NamedTuple
 
@@ -56,9 +56,13 @@ class CheckedView(msgspec.Struct, frozen=True, omit_defaults=True):
 class Report(NamedTuple):
     """The outcome of an action, as the CLI prints it."""
 
-    text: str
+    text: str | Sequence[str]  #: one line, or several; a line break within a line is escaped
     shown: Mapping[str, Any] = {}  #: output for --json
     is_incomplete: bool = False  #: work remains, so the command exits with 1
+
+    @property
+    def lines(self) -> Sequence[str]:
+        return (self.text,) if isinstance(self.text, str) else self.text
 
 
 class Plan(NamedTuple):

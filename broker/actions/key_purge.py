@@ -96,7 +96,7 @@ class PurgeKey(Action):
 
     def report(self, client: Client, answer: KeyPurgeView) -> Report:
         lines = f"removed {self._amounts_text(answer)}", *unfinalized_lines(answer.unfinalized)
-        return Report("\n".join(lines), msgspec.to_builtins(answer), answer.incomplete)
+        return Report(lines, msgspec.to_builtins(answer), answer.incomplete)
 
     def _amounts_text(self, seen: KeyPurgeView) -> str:
         counts = {"ready": seen.ready, "scheduled": seen.scheduled, "set aside": seen.set_aside}

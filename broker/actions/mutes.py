@@ -94,8 +94,7 @@ class MuteWarning(Action):
 
     def report(self, client: Client, answer: Mute) -> Report:
         text = f"muted {printable(answer.label)} until {timestamp_text(answer.until_ms)}"
-        text += f"\n{printable(_describe_scope(answer))}"
-        return Report(text, msgspec.structs.asdict(answer))
+        return Report((text, _describe_scope(answer)), msgspec.structs.asdict(answer))
 
     def _find_task(self, client: Client) -> str:
         if not self.task:

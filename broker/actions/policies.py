@@ -122,7 +122,7 @@ class SetPolicy(Action):
 
     def report(self, client: Client, answer: PolicySetView) -> Report:
         done = f"set policy '{self.name}': {pairs(self.settings)}"
-        return Report("\n".join([done, *answer.warnings]), _json_fields(answer))
+        return Report([done, *answer.warnings], _json_fields(answer))
 
     def _effects(self, client: Client) -> PolicyEffects:
         return predict_effects(

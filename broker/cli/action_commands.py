@@ -34,6 +34,7 @@ from broker.cli.output import RepeatableCommand
 from broker.cli.progress import ProgressLine
 from broker.cli.terminal import echo
 from broker.errors import AccessRefused
+from broker.escaping import escape_line
 lazy from broker.cli.node_requests import request_any_node
 lazy from broker.client import Client
 
@@ -139,30 +140,28 @@ def run_action(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: b
         with progress_of_actions():
             plan = action.plan(client)
         if plan is not None and plan.is_noop:
-            text = "\n".join((plan.text, *plan.notes))
+            text = (plan.text, *plan.notes)
             noop = Report(
                 text, {**plan.shown, "dry_run": dry_run}, plan.is_incomplete and not dry_run
             )
             print_report(noop, as_json)
             return
         if plan is not None and dry_run:
-            text = "\n".join(
-                (f"would {plan.text}; nothing was changed", *plan.notes, *plan.cautions)
-            )
-            print_result({**plan.shown, "dry_run": True}, as_json, text)
+            text = (f"would {plan.text}; nothing was changed", *plan.notes, *plan.cautions)
+            print_report(Report(text, {**plan.shown, "dry_run": True}), as_json)
             return
         if plan is not None and action.asks and not plan.is_harmless:
-            question = f"{plan.text[:1].upper()}{plan.text[1:]}?"
+            question = escape_line(f"{plan.text[:1].upper()}{plan.text[1:]}?")
             for line in () if yes else plan.cautions:
-                echo(line, err=True)
+                echo(escape_line(line), err=True)
             confirm(question, yes=yes, alone=not action.asks_scripts)
         with progress_of_actions():
             answer = action.act_for_cli(client)
         known = None if plan is None else plan.report
         report = known or action.report(client, answer)
     if plan is not None and (left := plan.left_undone) is not None:
-        lines = [each for each in left.text.splitlines() if each not in report.text]
-        report = Report("\n".join((report.text, *lines)), {**report.shown, **left.shown}, True)
+        lines = [each for each in left.lines if each not in report.lines]
+        report = Report((*report.lines, *lines), {**report.shown, **left.shown}, True)
     shown = report.shown if plan is None else {**plan.shown, **report.shown, "dry_run": False}
     print_report(report._replace(shown=shown), as_json)
 
@@ -170,7 +169,7 @@ def run_action(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: b
 def print_report(report: Report, as_json: bool) -> None:
     """Print the outcome of a change. If work remains, say so in JSON too, and exit with 1."""
     mark = {"incomplete": True} if report.is_incomplete else {}
-    print_result({**report.shown, **mark}, as_json, report.text)
+    print_result({**report.shown, **mark}, as_json, "\n".join(map(escape_line, report.lines)))
     if report.is_incomplete:
         raise SystemExit(1)
 

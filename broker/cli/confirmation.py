@@ -13,7 +13,8 @@ from typing import Any
 import click
 
 from broker.cli.progress import progress_hidden
-from broker.cli.terminal import escape_controls
+from broker.cli.terminal import echo
+from broker.escaping import escape_controls
 
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 dry_run_option = click.option(
@@ -50,7 +51,7 @@ def confirm(question: str, *, yes: bool, alone: bool = False) -> None:
         with progress_hidden():
             agreed = click.confirm(escape_controls(question), err=True)
     except click.Abort:
-        click.echo(err=True)  # end the prompt's line
+        echo(err=True)  # end the prompt's line
         raise Interrupted("interrupted: nothing was changed") from None
     if not agreed:
         raise Declined("nothing was changed")

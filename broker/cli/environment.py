@@ -29,6 +29,7 @@ from broker.cli.settings.names import (
     nearest,
     variables_of,
 )
+from broker.cli.terminal import echo
 from broker.config import SECRETS, option, variable
 from broker.errors import ConfigError
 
@@ -161,7 +162,7 @@ def _drop_empty(reads: Mapping[str, click.Option], found: EnvFile) -> None:
 
 
 def _warn(text: str) -> None:
-    click.echo(f"raftmq: {text}", err=True)
+    echo(f"raftmq: {text}", err=True)
 
 
 def load_env_file(path: Path) -> None:

@@ -16,6 +16,7 @@ from broker.cli.confirmation import confirm
 from broker.cli.connection import connected, options, per_second, seconds
 from broker.cli.progress import ProgressLine
 from broker.cli.terminal import echo
+from broker.escaping import escape_line
 from broker.wire.queues import LIMIT_MAX, LOST_TASKS, STATES
 from broker.wire.retry_effects import SKIP_ERRBACKS
 from broker.wire.status import count_text, printable
@@ -143,7 +144,7 @@ def change_messages(
             missing = [id for id in ids if id not in found]
             report = _report(outcome, action, verb, missing, dry_run=dry_run)
             if unfinalized:
-                text = "\n".join((report.text, *unfinalized_lines(unfinalized)))
+                text = (*report.lines, *unfinalized_lines(unfinalized))
                 report = Report(text, {**report.shown, "unfinalized": unfinalized}, True)
             print_report(report, as_json)
 
@@ -157,7 +158,7 @@ def change_messages(
                 finish(counted, preview, found)
                 return
             least = "at least " if is_cut else ""
-            what = f"{least}{count_text(count, 'message')} in queue '{queue}'"
+            what = f"{least}{count_text(count, 'message')} in queue '{escape_line(queue)}'"
             for line in _details(counted, preview):
                 echo(line, err=True)
             confirm(f"{verb.capitalize()} {what}?", yes=False)
@@ -263,7 +264,7 @@ def _report(
     }
     shown |= {name: value for name, value in optional.items() if value}
     is_incomplete = outcome.is_incomplete or bool(missing)
-    return Report("\n".join(lines), shown, is_incomplete and not dry_run)
+    return Report(lines, shown, is_incomplete and not dry_run)
 
 
 def _details(outcome: ActionResult, action: ObservedAction) -> list[str]:

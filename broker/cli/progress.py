@@ -19,7 +19,7 @@ from typing import ClassVar, Final
 
 import click
 
-from broker.cli.terminal import escape_controls
+from broker.escaping import escape_line
 from broker.system.background import daemon_thread
 
 DELAY_S: Final = 2.0
@@ -85,7 +85,7 @@ class ProgressLine:
         while True:
             past_s = time.monotonic() - self._began
             # Disable line wrapping, because only a single line is erased later.
-            text = escape_controls(self._text)
+            text = escape_line(self._text)
             line = f"\r\x1b[?7l\x1b[K({past_s:.0f} s) {text}\x1b[?7h"
             with _TERMINAL:
                 click.echo(line, nl=False, err=True)

@@ -4,9 +4,9 @@
 // sends whole sentences that contain names, and U+2069 ends the isolation. Only the displayed text
 // changes, so links and requests keep the real name.
 
-const CONTROLS = /[\u202a-\u202e\u2066-\u2069]/g;
+const CONTROLS = /[\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]/g;
 
-const escaped = (text) => text.replace(CONTROLS, (control) => `\\u${control.charCodeAt(0).toString(16)}`);
+const escaped = (text) => text.replace(CONTROLS, (control) => `\\u${control.charCodeAt(0).toString(16).padStart(4, "0")}`);
 
 function revealIn(node) {
   const property = node.nodeType === Node.TEXT_NODE ? "data" : "title";

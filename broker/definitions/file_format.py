@@ -20,6 +20,7 @@ from broker.definitions.rabbitmq_patterns import translate_pattern
 from broker.definitions.rabbitmq_permissions import Permissions
 from broker.definitions.schedules import ScheduleDefinition, definition_of, entry_of
 from broker.errors import ConfigError
+from broker.escaping import escape_json
 from broker.system.json_errors import json_fault
 from broker.wire.access import ALL_VHOSTS, ROLES
 from broker.wire.base import convert_struct
@@ -146,7 +147,7 @@ def dump_definitions(definitions: Definitions) -> str:
             marks = "[]"
         inner = ",\n".join(f"    {entry}" for entry in entries)
         lines.append(f'  "{name}": {marks[0]}\n{inner}\n  {marks[1]}' if inner else "")
-    return "{\n" + ",\n".join(filter(None, lines)) + "\n}\n"
+    return escape_json("{\n" + ",\n".join(filter(None, lines)) + "\n}\n")
 
 
 def _entry(definition: Any) -> dict[str, Any]:

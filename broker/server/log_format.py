@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
+from broker.escaping import escape_json
 from broker.wire.status import excerpt
 
 MESSAGE_MAX: Final = 4000
@@ -65,7 +66,7 @@ class JsonFormatter(logging.Formatter):
             fields["message"] = message[:MESSAGE_MAX]
         if record.exc_info:
             fields["traceback"] = self.formatException(record.exc_info)
-        return msgspec.json.encode(fields).decode()
+        return escape_json(msgspec.json.encode(fields).decode())
 
 
 def configure_logging(node: str, level: str, *, as_json: bool) -> None:

@@ -11,6 +11,7 @@ from broker.client import Client
 from broker.client.queues.messages import Found
 from broker.client.queues.statuses import own_queues
 from broker.errors import RaftMQError
+from broker.escaping import escape_line
 from broker.wire.queues import KEPT_QUEUES
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.results.removed_tasks import BROWSED_MAX, unfinished_ids
@@ -28,7 +29,7 @@ def timeout_error(backend: Any, result: Any, timeout: float | None) -> Any:
         with suppress(RaftMQError, ResultsUnavailable):
             if backend.client.is_linked:
                 reason = _why_waiting(backend.client, result)
-    return CeleryTimeoutError(f"The operation timed out. {reason}".rstrip())
+    return CeleryTimeoutError(f"The operation timed out. {escape_line(reason)}".rstrip())
 
 
 def _why_waiting(client: Client, result: Any) -> str:

@@ -219,9 +219,8 @@ class DismissTasks(Action):
 
     def report(self, client: Client, answer: DismissedView) -> Report:
         noun = "lost task" if self.lost else "waiting message"
-        lines = f"dismissed {count_text(answer.removed, noun)}"
-        text = "\n".join((lines, *_consequences(answer)))
-        return Report(text, msgspec.structs.asdict(answer), answer.incomplete)
+        lines = f"dismissed {count_text(answer.removed, noun)}", *_consequences(answer)
+        return Report(lines, msgspec.structs.asdict(answer), answer.incomplete)
 
 
 def _check_finalized(client: Client, task_ids: tuple[str, ...]) -> None:

@@ -134,7 +134,7 @@ class EraseRuns(RunFilters, kw_only=True):
             *self._notes(answer),
             "to remove the bytes from disk too, see `raftmq manual personal-data`",
         )
-        return Report("\n".join(lines), msgspec.to_builtins(answer), answer.incomplete)
+        return Report(lines, msgspec.to_builtins(answer), answer.incomplete)
 
 
 def _describe_remaining(remaining: Remaining) -> Iterator[str]:

@@ -117,7 +117,7 @@ class PauseTask(Action):
         again = command_line("task resume", answer.task)
         lines = [f"task '{answer.task}' is paused: its calls wait until you run `{again}`"]
         lines += [f"warning: {answer.note}"] if answer.note else []
-        return Report("\n".join(map(printable, lines)), msgspec.structs.asdict(answer))
+        return Report(lines, msgspec.structs.asdict(answer))
 
     def _resolve(self, client: Client) -> TaskPaused:
         known = known_task_names(client, self.name)
@@ -245,8 +245,8 @@ class DiscardTask(Action):
     def report(self, client: Client, answer: TaskDiscarded) -> Report:
         rest = f"; repeat the command for {answer.remaining:,} more" if answer.remaining else ""
         text = f"discarded {_calls_text(answer)}{rest}. {_READY_CALLS_KEPT}"
-        text = "\n".join((text, *unfinalized_lines(answer.unfinalized)))
-        return Report(text, msgspec.to_builtins(answer), answer.incomplete)
+        lines = text, *unfinalized_lines(answer.unfinalized)
+        return Report(lines, msgspec.to_builtins(answer), answer.incomplete)
 
     def _resolve(self, client: Client) -> tuple[TaskDiscarded, list[str]]:
         """Return the result of a dry run, and the queues that have such calls."""

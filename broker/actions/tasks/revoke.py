@@ -103,7 +103,7 @@ class RevokeTasks(Action):
         if answer.unfinalized:
             shown["unfinalized"] = answer.unfinalized
             lines += unfinalized_lines(answer.unfinalized)
-        return Report("\n".join(lines), shown, answer.incomplete)
+        return Report(lines, shown, answer.incomplete)
 
 
 def link_lines(label: str, counts: Mapping[str, int], unknown: int) -> tuple[str, ...]:

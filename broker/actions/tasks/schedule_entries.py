@@ -40,7 +40,7 @@ def _report(answer: ChangeView, changed: str, unchanged: str = "", *details: str
     if answer.task_id:
         text += f"; the task ID is {answer.task_id}"
     lines = [text, *details, *map(printable, answer.warnings)]
-    return Report("\n".join(lines), msgspec.structs.asdict(answer))
+    return Report(lines, msgspec.structs.asdict(answer))
 
 
 class ShowEntry(ReadAction):
@@ -168,9 +168,10 @@ class SetEntry(Action, kw_only=True):
     def report(self, client: Client, answer: SetView) -> Report:
         zone = zone_named(self._entry().timezone)
         times = (datetime.fromtimestamp(each // 1000, zone) for each in answer.next_runs_ms)
-        runs = "\n           ".join(f"{each:%a} {each}" for each in times)
-        runs = runs or "none, because the entry is paused or finished"
-        details = f"schedule:  {answer.schedule}", f"next runs: {runs}"
+        runs = [f"{each:%a} {each}" for each in times]
+        first, *later = runs or ["none, because the entry is paused or finished"]
+        details = [f"schedule:  {answer.schedule}", f"next runs: {first}"]
+        details += [f"           {each}" for each in later]
         return _report(answer, "set", "is unchanged", *details)
 
     def _entry(self) -> Entry:
@@ -346,7 +347,7 @@ class ForgetSchedule(Action):
             f"forgot the scheduler and the beat_schedule entries of {answer.app}",
             *answer.warnings,
         ]
-        return Report("\n".join(map(printable, lines)), msgspec.structs.asdict(answer))
+        return Report(lines, msgspec.structs.asdict(answer))
 
 
 ACTIONS: Final = (

@@ -22,6 +22,7 @@ from broker.cli.environment import LoadedSettings, warning_text
 from broker.cli.node_requests import url_option
 from broker.cli.progress import ProgressLine
 from broker.cli.settings.env_file import COPY_COMMAND, IgnoredSetting
+from broker.cli.terminal import echo
 from broker.errors import ConfigError, RaftMQError
 from broker.wire.backups import interval_error, job_error
 lazy from broker.backup.create import create_backup, format_summary, verify_backup
@@ -137,7 +138,7 @@ def backup(
         if copy_command:
             failure = "the file was written, but its copy command failed"
             _retry(retries, lambda: copy_backup(new, copy_command, settings.others, timeout_s))
-            click.echo(f"{new}: copied")
+            echo(f"{new}: copied")
         if every_ms and settings.misread:
             # Checked last, because a backup with default settings is better than none.
             failure = "the file was written, but one of the job's settings was ignored"
@@ -173,7 +174,7 @@ def _setting[T](name: str, text: str | None, parse: Callable[[str, str], T]) -> 
             raise ConfigError(f"{where}: {variable} is invalid: {error}") from error
         ignored = IgnoredSetting(variable, where, f"is ignored: {error}")
         settings.misread.append((ignored, ""))
-        click.echo(f"raftmq: {warning_text(ignored, '')}", err=True)
+        echo(f"raftmq: {warning_text(ignored, '')}", err=True)
         return None
 
 
@@ -211,7 +212,7 @@ def _retry[T](retries: int, step: Callable[[], T]) -> T:
             return step()
         except click.ClickException as error:
             delay_s = FIRST_RETRY_S * 3**attempt
-            click.echo(f"{error.format_message()}; retrying in {delay_s} s", err=True)
+            echo(f"{error.format_message()}; retrying in {delay_s} s", err=True)
             time.sleep(delay_s)
     return step()
 
@@ -226,14 +227,14 @@ def _create(target: Path, url: str, job: str, keep: int | None, ready_deadline: 
     file = directory.next_file()
     _create_or_verify(file, url, verify=False, check_space=directory.check_space)
     if keep is None:
-        click.echo("warning: no old backups were deleted, because a setting was ignored", err=True)
+        echo("warning: no old backups were deleted, because a setting was ignored", err=True)
         return file
     try:
         for old in reversed(directory.expired(file, keep)):
             old.unlink(missing_ok=True)
-            click.echo(f"{old}: deleted")
+            echo(f"{old}: deleted")
     except OSError as error:
-        click.echo(f"warning: cannot delete old backups: {error}", err=True)
+        echo(f"warning: cannot delete old backups: {error}", err=True)
     return file
 
 
@@ -246,7 +247,7 @@ def _record(url: str, outcome: RecordBackup, retries: int = 0) -> None:
     try:
         _retry(retries, send)
     except click.ClickException as error:
-        click.echo(error.message, err=True)
+        echo(error.message, err=True)
 
 
 def _create_or_verify(
@@ -274,7 +275,7 @@ def _create_or_verify(
         raise click.ClickException(f"{file}: {error}") from error
     finally:
         say.end()
-    click.echo(format_summary(file, kept))
+    echo(format_summary(file, kept))
 
 
 def _lower_priority() -> None:

@@ -5,11 +5,12 @@ from base64 import b64encode
 from typing import Any
 
 import click
-import msgspec
 from msgspec.structs import astuple
 
 from broker.cli.commands.completion import queue_names
 from broker.cli.connection import connected, json_option, options, print_result, seconds, url_option
+from broker.cli.terminal import echo_body, echo_json
+from broker.escaping import escape_line
 from broker.protocol import content_of
 from broker.system.text_files import read_limited
 from broker.wire.settings import PRIORITY_MAX
@@ -81,7 +82,7 @@ def publish(
         )
     where = f"exchange '{exchange}' with routing key '{key}'" if exchange else f"queue '{key}'"
     answer = {"exchange": exchange, "routing_key": key, "bytes": len(data)}
-    print_result(answer, as_json, f"published {len(data):,} bytes to {where}")
+    print_result(answer, as_json, f"published {len(data):,} bytes to {escape_line(where)}")
 
 
 @click.command("get")
@@ -107,10 +108,9 @@ def get(queue: str, count: int, url: str, as_json: bool) -> None:
         while taken < count and (delivery := channel.get(queue)) is not None:
             taken += 1
             if as_json:
-                click.echo(msgspec.json.encode(delivery_as_json(delivery)))
+                echo_json(delivery_as_json(delivery))
             else:
-                body = content_of(delivery.payload).body
-                click.echo(for_terminal(body) if sys.stdout.isatty() else body)
+                echo_body(content_of(delivery.payload).body)
             sys.stdout.flush()  # raises on a closed pipe, so that the message stays queued
             delivery.ack()
         channel.close()
@@ -118,12 +118,6 @@ def get(queue: str, count: int, url: str, as_json: bool) -> None:
         raise click.ClickException(
             f"queue '{queue}' has no message to deliver; run `raftmq queue show` to see why"
         )
-
-
-def for_terminal(data: bytes) -> str:
-    """Decode a message body, escaping control characters that could affect the terminal."""
-    text = data.decode("utf-8", "backslashreplace").replace("\r\n", "\n")
-    return "".join(c if c.isprintable() or c in "\n\t" else ascii(c)[1:-1] for c in text)
 
 
 def delivery_as_json(delivery: Delivery) -> dict[str, Any]:

@@ -35,6 +35,7 @@ from broker.cli.message_selection import (
 )
 from broker.cli.output import Group, RepeatableCommand
 from broker.cli.terminal import echo
+from broker.escaping import escape_line
 from broker.tables import Columns, format_item_table, kind_text
 from broker.wire.queues import LIMIT_MAX, MessageView, PageView, state_label
 from broker.wire.status import QueueStatus, age_text, count_text, printable
@@ -251,7 +252,7 @@ def purge(
         return
     if chosen == {"state": "ready", "task": None, "older_than": None, "ids": ()}:
         seen = _fetch_status(name, url)
-        what = _ready_text(seen)
+        what = escape_line(_ready_text(seen))
         if dry_run:
             plain = {"matched": seen.ready, "done": 0, "skipped": {}, "dry_run": True}
             print_result(plain, as_json, f"would remove {what}; nothing was changed")

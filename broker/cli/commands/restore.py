@@ -19,6 +19,7 @@ from broker.cli.node.data_directory import directory_errors
 from broker.cli.node.platform_check import reject_windows
 from broker.cli.progress import ProgressLine
 from broker.cli.settings.node_options import explicit_settings, make_config, node_options
+from broker.cli.terminal import echo
 from broker.config import Config
 from broker.errors import ConfigError, RaftMQError
 from broker.wire.status import printable, timestamp_text
@@ -76,30 +77,30 @@ def restore(file: Path, cluster_id: str, **settings: Any) -> None:
         raise click.ClickException(f"{file}: {error}") from error
     finally:
         say.end()
-    click.echo(
+    echo(
         f"{config.data_dir}: node {config.node_id} of the new cluster "
         f"'{config.cluster_name}', with the data of '{printable(header.cluster)}' as of "
         f"{timestamp_text(until_ms)}"
     )
-    click.echo(f"\n{backlog}\n")
-    click.echo(
+    echo(f"\n{backlog}\n")
+    echo(
         "Delivery is paused. After starting the nodes, dismiss the tasks that must not run again, "
         "then run `raftmq cluster resume`. Commands show one virtual host at a time: see `raftmq "
         "manual backup#resume-delivery`."
     )
     if restored.had_webhooks:
-        click.echo(
+        echo(
             "The webhook and heartbeat URLs were not restored. Unless this is a drill, set them "
             "again with `raftmq webhook set`."
         )
     if (factor := restored.replication_factor) not in (0, config.replication_factor):
-        click.echo(
+        echo(
             f"The replication factor was {factor} and is now {config.replication_factor}. To "
             f"change it back, run `raftmq cluster replicas {factor}` on the new cluster."
         )
     others = [peer.id for peer in config.cluster_nodes if peer.id != config.node_id]
     if others and not cluster_id:
-        click.echo(
+        echo(
             f"Before you start this node, run this command on {', '.join(others)} too, with "
             f"--cluster-id {id.hex()}"
         )

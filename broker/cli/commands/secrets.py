@@ -48,7 +48,7 @@ def compose(file: Path, directory: Path, days: int | None, new_ca: bool) -> None
     url = write_compose_secrets(cluster, select_ca(cluster, new=new_ca), directory, days)
     echo(f"Wrote the secrets. Run Compose with PUBLIC_HOST={cluster.nodes[0].host}.", err=True)
     echo("Use this URL as Celery's broker and result backend. It has a password.\n", err=True)
-    click.echo(url)
+    echo(url)
 
 
 @secrets.command("helm")
@@ -83,4 +83,4 @@ def helm(
     cluster = read_cluster_file(file)
     ca = select_ca(cluster, new=new_ca)
     manifest = build_helm_secrets(cluster, ca, release, namespace, nodes, days)
-    click.echo(json.dumps(manifest, indent=2))
+    echo(json.dumps(manifest, indent=2))

@@ -7,6 +7,7 @@ import msgspec
 
 from broker.cli.connection import connected, json_option, options, print_result, url_option
 from broker.cli.output import Group, RepeatableCommand
+from broker.cli.terminal import echo
 from broker.errors import AccessRefused, SessionExpired
 from broker.tables import Columns, format_item_table
 from broker.wire.access import SecurityView, describe_locked_out
@@ -70,7 +71,7 @@ def on(force: bool, url: str) -> None:
             if not own or seen.on or not _is_locked_out(url):
                 raise
     lost = f"; disconnected: {faults}" if faults else ""
-    click.echo(f"security is on: clients must log in{lost}")
+    echo(f"security is on: clients must log in{lost}")
 
 
 def _is_locked_out(url: str) -> bool:
@@ -91,7 +92,7 @@ def off(url: str) -> None:
     with connected(url) as client:
         seen = client.security()
         client.set_security(False)
-    click.echo(_describe_state(msgspec.structs.replace(seen, on=False)))
+    echo(_describe_state(msgspec.structs.replace(seen, on=False)))
 
 
 def _describe_state(seen: SecurityView) -> str:

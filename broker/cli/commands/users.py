@@ -147,7 +147,7 @@ def _print_password(done: str, generated: str) -> None:
         echo(done)
         return
     echo(f"{done}. The password is shown only once:", err=True)
-    click.echo(generated)
+    echo(generated)
 
 
 def _password_from(file: str | None) -> str | None:

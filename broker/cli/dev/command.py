@@ -29,6 +29,7 @@ from broker.cli.environment import DATA_FILE, LoadedSettings
 from broker.cli.node.data_directory import directory
 from broker.cli.node.platform_check import reject_windows
 from broker.cli.settings.names import PERMANENT_SETTINGS
+from broker.cli.terminal import echo
 from broker.errors import ConfigError
 lazy from broker.server.joining import stored_owner
 
@@ -129,11 +130,11 @@ def _serve(cluster: LocalCluster, told: _Signals) -> int:
             return _report_startup_failure(dead)
         if time.monotonic() > deadline:
             why = cluster.why_not_ready
-            click.echo(f"raftmq: the cluster is not ready after {START_S:g} s: {why}", err=True)
+            echo(f"raftmq: the cluster is not ready after {START_S:g} s: {why}", err=True)
             return 1
         if told.stop.wait(POLL_S):
             return 0
-    click.echo(f"ready {cluster.url}")
+    echo(f"ready {cluster.url}")
     _print("dev", f"HTTP at {' '.join(node.http_url for node in cluster.nodes)}")
     _print("dev", f"dashboard: {cluster.nodes[0].http_url}/")
     return _watch(cluster, told)
@@ -151,7 +152,7 @@ def _watch(cluster: LocalCluster, told: _Signals) -> int:
                 f"{os.getpid()}",
             )
         if not running:
-            click.echo("raftmq: all nodes have stopped", err=True)
+            echo("raftmq: all nodes have stopped", err=True)
             return 1
         if told.start_ended.is_set():
             told.start_ended.clear()
@@ -165,9 +166,7 @@ def _watch(cluster: LocalCluster, told: _Signals) -> int:
 def _report_startup_failure(node: LocalNode) -> int:
     assert node.process is not None
     code = node.process.returncode
-    click.echo(
-        f"raftmq: node {node.id} stopped with exit code {code} while it was starting", err=True
-    )
+    echo(f"raftmq: node {node.id} stopped with exit code {code} while it was starting", err=True)
     return code if code > 0 else 1
 
 
@@ -192,4 +191,4 @@ def _folder(data_dir: str | None) -> Iterator[Path]:
 
 
 def _print(node: str, line: str) -> None:
-    click.echo(f"{node} | {line}", err=True)
+    echo(f"{node} | {line}", err=True)

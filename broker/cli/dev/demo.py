@@ -27,6 +27,7 @@ import click
 from broker.cli.dev.child_program import child_program, lifeline
 from broker.cli.dev.local_cluster import LocalCluster, LocalNode, free_ports
 from broker.cli.node.platform_check import reject_windows
+from broker.cli.terminal import echo
 from broker.tables import table
 
 QUEUE = "celery"
@@ -61,7 +62,7 @@ def demo(tasks: int) -> None:
             good = show.run()
         except DemoFailed as error:
             show.print_logs()
-            click.echo(f"raftmq: the demo failed: {error}", err=True)
+            echo(f"raftmq: the demo failed: {error}", err=True)
             good = False
         finally:
             show.stop()
@@ -217,8 +218,8 @@ class _Demo:
             ("longest gap between confirms, ms", round(self.pauses.longest_s * 1000)),
             (f"{killed.id} rejoined and caught up", "yes" if rejoined else "NO"),
         ]
-        click.echo()
-        click.echo(table(("RESULT", ""), [(name, str(value)) for name, value in rows]))
+        echo()
+        echo(table(("RESULT", ""), [(name, str(value)) for name, value in rows]))
         return lost == 0 and twice == 0 and rejoined
 
     # --- helpers --------------------------------------------------------------------------
@@ -230,14 +231,14 @@ class _Demo:
         return Counter(int(line) for line in self.file.read_bytes().splitlines())
 
     def log(self, text: str) -> None:
-        click.echo(f"{time.monotonic() - self.began:6.1f} s  {text}")
+        echo(f"{time.monotonic() - self.began:6.1f} s  {text}")
 
     def print_logs(self) -> None:
         """Print the last lines of the node and worker logs."""
         worker = self.worker_log.read_text(errors="replace") if self.worker_log.exists() else ""
         for line in [*self.node_lines[-LOG_LINES_SHOWN:], "--- worker ---"]:
-            click.echo(line, err=True)
-        click.echo("\n".join(worker.splitlines()[-LOG_LINES_SHOWN:]), err=True)
+            echo(line, err=True)
+        echo("\n".join(worker.splitlines()[-LOG_LINES_SHOWN:]), err=True)
 
     def stop(self) -> None:
         """Stop the worker, then the nodes."""

@@ -13,6 +13,7 @@ import click
 
 from broker.cli.node.data_directory import data_dir_option, directory_errors
 from broker.cli.progress import ProgressLine
+from broker.cli.terminal import echo
 lazy from broker.server import erasure
 lazy from broker.server.erasure import Remainder
 lazy from raftlog.store.compaction import compact_directory
@@ -43,13 +44,13 @@ def compact(data_dir: str, erase_deleted: bool) -> None:
         else:
             say(f"copying the live data in {data_dir}")
             sizes = compact_directory(Path(data_dir))
-    click.echo(f"{data_dir}: {sizes.before} bytes before, {sizes.after} after")
+    echo(f"{data_dir}: {sizes.before} bytes before, {sizes.after} after")
     for warning in _describe_remainders(remainders):
-        click.echo(f"raftmq: {warning}", err=True)
+        echo(f"raftmq: {warning}", err=True)
     if remainders:
         raise SystemExit(EXIT_DATA_KEPT)
     if erase_deleted:
-        click.echo("All deleted data was erased from this node's files.")
+        echo("All deleted data was erased from this node's files.")
 
 
 def _describe_remainders(remainders: Mapping[int, Remainder]) -> Iterator[str]:

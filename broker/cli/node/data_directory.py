@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from broker.cli.terminal import echo
 from broker.errors import ConfigError
 from raftlog.store_errors import StoreError, StoreLocked, StoreTooNew, StoreUnusable
 
@@ -19,7 +20,7 @@ def directory(text: str) -> str:
         return text
     if Path(text).exists():
         if meant != text:
-            click.echo(
+            echo(
                 f"raftmq: {text!r} is an existing directory and is used instead of {meant!r}",
                 err=True,
             )

@@ -6,6 +6,7 @@ import click
 
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
 from broker.cli.node.data_directory import data_dir_option
+from broker.cli.terminal import echo
 from broker.errors import ConfigError
 lazy from broker.server.markers import Marker
 lazy from raftlog.store.environment import DATA_FILE, LOCK_FILE
@@ -30,20 +31,20 @@ def rebuild(data_dir: str, yes: bool, dry_run: bool) -> None:
             raise ConfigError(f"{path} is not the data directory of a node: correct --data-dir")
         plan = f"The data in {path} will be replaced with that of the other nodes."
         if not names:
-            click.echo(
+            echo(
                 f"warning: {path} is empty; check --data-dir unless the node has lost its data",
                 err=True,
             )
         if why := Marker.KEEP.read(path):
             plan += f" It may be the only copy of confirmed tasks: {why}."
         if dry_run:
-            click.echo(plan)
+            echo(plan)
             return
         confirm(f"{plan} Continue?", yes=yes)
         Marker.REQUESTED.write(path, "To cancel the rebuild, delete this file.")
     except OSError as error:
         raise ConfigError(f"cannot use {path}: {error.strerror}; check --data-dir") from error
-    click.echo(
+    echo(
         "The rebuild is requested. Start the node if it is stopped, and follow it with `raftmq "
         f"status`. To cancel it before it starts, delete {path / Marker.REQUESTED.value}."
     )

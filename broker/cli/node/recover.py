@@ -25,6 +25,7 @@ from broker.cli.confirmation import prompt
 from broker.cli.node.data_directory import directory, directory_errors
 from broker.cli.progress import ProgressLine
 from broker.cli.settings.node_options import explicit_settings, make_config
+from broker.cli.terminal import echo
 from broker.config import Config
 from broker.errors import ConfigError, RaftMQError
 from broker.tables import table
@@ -109,13 +110,13 @@ def _recover_in_place(config: Config, accept_loss: str | None) -> None:
         with closing(RecoveryLinks(config)) as links:
             recovery = InPlaceRecovery(config, links)
             if late := recovery.finish_interrupted():
-                click.echo(f"The interrupted recovery was finished on {', '.join(late)}.")
-                click.echo("If delivery is still paused, `raftmq cluster resume` starts it.")
+                echo(f"The interrupted recovery was finished on {', '.join(late)}.")
+                echo("If delivery is still paused, `raftmq cluster resume` starts it.")
                 return
             found = recovery.plan()
-            click.echo(f"{_replica_table(found)}\n\n{found.describe_losses()}")
+            echo(f"{_replica_table(found)}\n\n{found.describe_losses()}")
             if empty := [node for node, each in found.reports.items() if not each.replicas]:
-                click.echo(f"No readable data on {', '.join(empty)}: check the mounts first.")
+                echo(f"No readable data on {', '.join(empty)}: check the mounts first.")
             _confirm_cluster_name(found.charter.name, accept_loss)
             with ProgressLine() as say:
                 recovery.prepare(found, say)
@@ -127,7 +128,7 @@ def _recover_in_place(config: Config, accept_loss: str | None) -> None:
         raise click.ClickException(
             f"{error}. Every node still has its data: fix the cause, and run this command again"
         ) from error
-    click.echo(
+    echo(
         "\nThe cluster is recovered, and delivery is paused. Dismiss the tasks that must not run "
         "again, and then run `raftmq cluster resume`. Each node keeps its previous data in "
         f"{KEPT_PREFIX}* in its data directory until you delete it."
@@ -144,7 +145,7 @@ def _recover_to_file(file: Path, directories: Sequence[str], accept_loss: str | 
                 "of them cannot start, omit its directory"
             )
         losses = describe_losses(disks, copies)
-        click.echo(f"{_replica_table(copies)}\n\n{losses}")
+        echo(f"{_replica_table(copies)}\n\n{losses}")
         name = disks[0].charter.name
         _confirm_cluster_name(name, accept_loss)
         try:
@@ -157,8 +158,8 @@ def _recover_to_file(file: Path, directories: Sequence[str], accept_loss: str | 
         except RaftMQError as error:
             raise click.ClickException(f"{file}: {error}") from error
         _seal(disks, file)
-    click.echo(format_summary(file, kept))
-    click.echo("\nNext, restore this file: see `raftmq manual backup#restore-a-backup`.")
+    echo(format_summary(file, kept))
+    echo("\nNext, restore this file: see `raftmq manual backup#restore-a-backup`.")
 
 
 def _open_disks(opened: ExitStack, directories: Sequence[str]) -> list[Disk]:

@@ -18,6 +18,7 @@ import click
 from broker.cli.node.data_directory import directory_errors
 from broker.cli.node.verify import as_text, build_report, report_as_json
 from broker.cli.settings.node_options import explicit_settings, make_config, node_options
+from broker.cli.terminal import echo
 from broker.config import Config
 from broker.errors import ConfigError
 from broker.wire.peers import EntryPart
@@ -58,7 +59,7 @@ def repair(**settings: Any) -> None:
     """
     config = make_config(explicit_settings(settings))
     with directory_errors():
-        code = repair_node(config, click.echo)
+        code = repair_node(config, echo)
     sys.exit(code)
 
 

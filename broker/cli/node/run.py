@@ -29,6 +29,7 @@ from broker.cli.node.repair import repair
 from broker.cli.node.verify import verify
 from broker.cli.output import Group
 from broker.cli.settings.node_options import explicit_settings, make_config, node_options
+from broker.cli.terminal import echo
 from broker.config import Config
 from broker.errors import ConfigError, FormatTooNew, ResourceUnusable, StateDiffered
 from raftlog.store_errors import (
@@ -119,7 +120,7 @@ def run(
     except WRONG_STORE_ERRORS as error:
         raise ConfigError(str(error)) from error
     except (StoreError, StateDiffered) as error:
-        click.echo(f"raftmq: {error}", err=True)
+        echo(f"raftmq: {error}", err=True)
         return 1
 
 

@@ -11,6 +11,7 @@ import msgspec
 
 from broker.cli.node.data_directory import data_dir_option, directory_errors
 from broker.cli.progress import ProgressLine
+from broker.cli.terminal import echo, echo_json
 from raftlog.store_errors import StoreCorrupt
 lazy from raftlog.store.verify import Report, verify_directory
 
@@ -53,9 +54,9 @@ def verify(data_dir: str, as_json: bool) -> None:
         say(f"reading all records of {data_dir}")
         found = build_report(Path(data_dir))
     if as_json:
-        click.echo(msgspec.json.format(msgspec.json.encode(found), indent=2))
+        echo_json(found, indent=2)
     else:
-        click.echo(as_text(found))
+        echo(as_text(found))
     sys.exit(1 if found.damages else 0)
 
 

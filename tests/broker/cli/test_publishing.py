@@ -1,10 +1,12 @@
 """Tests for parsing arguments, escaping message bodies and naming client programs."""
 
+import sys
+
 import click
 import pytest
 
-from broker.cli.commands.publishing import for_terminal
 from broker.cli.named_values import arguments_from
+from broker.cli.terminal import echo_body
 from broker.client.session.login import program_name
 
 
@@ -23,7 +25,12 @@ def test_argument_types_are_inferred() -> None:
             arguments_from((wrong,))
 
 
-def test_control_characters_in_message_are_escaped() -> None:
+def test_control_characters_in_message_are_escaped(capsys, monkeypatch) -> None:
+    def for_terminal(body: bytes) -> str:
+        echo_body(body)
+        return capsys.readouterr().out.removesuffix("\n")
+
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     title, grown = "\x1b]0;owned\x07", '{"a": "Größe"}\r\n\tb'
     assert for_terminal(title.encode()) == r"\x1b]0;owned\x07"
     assert for_terminal(grown.encode()) == '{"a": "Größe"}\n\tb'
