@@ -8,18 +8,20 @@
 The key lists the arguments alphabetically by name, with defaults applied and values encoded as
 JSON. As a result, 1, 1.0 and "1" are all distinct, but a tuple equals a list. Values that JSON
 cannot represent are prefixed with their type, as in date(2027-01-01). Everything collected by
-`**kwargs` counts as a single argument with that name.
+`**kwargs` counts as a single argument with that name. A default that cannot be encoded, such as a
+sentinel, is written as default().
 """
 
 import datetime
 import decimal
+import enum
 import functools
 import inspect
 import json
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from importlib import import_module
-from types import ModuleType
+from types import EllipsisType, ModuleType
 from typing import Any, Final
 
 from broker.client.scopes import has_django_tenants, public_queries, scoped_name
@@ -43,6 +45,9 @@ _PLAIN: Final[tuple[type[object], ...]] = (
 )
 """Argument types that can be part of a cache key because `str()` captures their whole value."""
 
+_MARKERS: Final = (sentinel, object, EllipsisType)
+"""The types of values that have no state, and stand for an omitted argument."""
+
 
 def name_of_call(
     option: str,
@@ -50,6 +55,8 @@ def name_of_call(
     run: Callable[..., Any],
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
+    *,
+    captured: Collection[str] = (),
 ) -> str:
     """Return a string that identifies a call of `run` by its arguments.
 
@@ -60,6 +67,7 @@ def name_of_call(
         run: The function being called.
         args: The positional arguments of the call.
         kwargs: The keyword arguments of the call.
+        captured: Parameters whose defaults may differ between functions that share these keys.
 
     Raises:
         TypeError: The arguments do not match the signature of `run`.
@@ -72,7 +80,8 @@ def name_of_call(
                 f"{option}: the function returned {name!r}; it must return a non-empty string"
             )
         return name
-    given, rest = _arguments(run, args, kwargs)
+    signature = read_signature(run)
+    given, rest = _arguments(signature, args, kwargs)
     if key is None:
         if not given.get(rest, True):
             del given[rest]
@@ -86,33 +95,58 @@ def name_of_call(
                     f"{option}: the function has no argument {one!r}; its arguments are: {known}"
                 )
         given = {one: given[one] for one in names}
-    texts = (f"{one}={_encode_argument(option, one, given[one])}" for one in sorted(given))
+    texts = []
+    for one, value in sorted(given.items()):
+        try:
+            text = _encode_value(value)
+        except (TypeError, ValueError, RecursionError) as error:
+            parameter = signature.parameters.get(one)
+            is_default = parameter is not None and value is parameter.default
+            if not is_default or one in captured:
+                advice = "pass name=, " if is_default else ""
+                raise InvalidArgument(
+                    f"{option}: argument {one!r} cannot be part of a key ({error}): {advice}list "
+                    "only the relevant arguments, or pass a function that returns the key"
+                ) from error
+            text = f"default({_name_of_default(value)})"
+        texts.append(f"{one}={text}")
     return f"({','.join(texts)})"
 
 
 def _arguments(
-    run: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    signature: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[dict[str, Any], str]:
     """Return a call's arguments by name, and the name of the function's `**kwargs` parameter.
 
     Defaults are filled in. The name is "" if the function has no such parameter.
     """
-    bound = read_signature(run).bind(*args, **kwargs)
+    bound = signature.bind(*args, **kwargs)
     bound.apply_defaults()
-    for name, parameter in bound.signature.parameters.items():
+    for name, parameter in signature.parameters.items():
         if parameter.kind is inspect.Parameter.VAR_KEYWORD:
             return bound.arguments, name
     return bound.arguments, ""
 
 
-def _encode_argument(option: str, name: str, value: Any) -> str:
-    try:
-        return _encode_value(value)
-    except (TypeError, ValueError, RecursionError) as error:
-        raise InvalidArgument(
-            f"{option}: argument {name!r} cannot be part of a key ({error}): list only the "
-            "relevant arguments, or pass a function that returns the key"
-        ) from error
+def _name_of_default(value: Any) -> str:
+    """Return a name that identifies the value in every process, or "". A `repr` may not."""
+    if isinstance(value, enum.Enum):
+        return f"{type(value).__qualname__}.{value.name or value.value}"  # empty flags have no name
+    if (inspect.isroutine(value) or inspect.isclass(value)) and not _hidden_state(value):
+        name: str = getattr(value, "__qualname__", "")
+        return "" if "<" in name else name
+    return ""
+
+
+def _captured_defaults(function: Callable[..., Any]) -> list[str]:
+    """Return the parameters through which a local function may capture a value, as in `db=db`."""
+    if "<locals>" not in function.__qualname__:
+        return []
+    return [
+        name
+        for name, each in read_signature(function).parameters.items()
+        if type(each.default) not in _MARKERS and not _name_of_default(each.default)
+    ]
 
 
 def _encode_value(value: Any) -> str:
@@ -158,6 +192,7 @@ class CallKeys:
                 f"object and the arguments, such as key=lambda {first}, x: f'{{{first}.id}}:{{x}}'"
             )
         self.name = name or _unique_name(function)
+        self._captured = () if name else _captured_defaults(function)
 
     def key_for(self, /, *args: Any, **kwargs: Any) -> str:
         """Return the cache key for a call, truncated and hashed if it is too long."""
@@ -177,7 +212,7 @@ class CallKeys:
         return self._key_in(scope, args, kwargs)
 
     def _key_in(self, scope: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-        call = name_of_call("key", self._key, self._function, args, kwargs)
+        call = name_of_call("key", self._key, self._function, args, kwargs, captured=self._captured)
         separator = ":" if callable(self._key) else ""  # or "line" + "21" would be "line2" + "1"
         key = truncate_with_hash(self.name + separator + call, KEY_BYTES_MAX)
         return scoped_name(key, scope, KEY_BYTES_MAX)

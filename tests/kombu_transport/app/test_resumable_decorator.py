@@ -232,6 +232,18 @@ def test_retry_is_rejected_only_if_arguments_have_changed(define, change):
     assert isinstance(outcome, InvalidArgument) if change == "in place" else outcome is None
 
 
+@pytest.mark.parametrize("default", [[], [sentinel("ALL"), {(1, 2): lambda: 1}]])
+def test_retry_ignores_defaults_of_omitted_arguments(define, default):
+    @define
+    def again(self, items, seen=default):
+        seen.append(self.request.retries)
+        if not self.request.retries:
+            raise self.retry(args=[list(items)])
+        return seen[-2:]
+
+    assert again.apply(([1, 2],)).get() == [0, 1]
+
+
 def test_run_interrupted_passes_unmodified_arguments_to_each_run(define):
     @define
     def consume(self, items):

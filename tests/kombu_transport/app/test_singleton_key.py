@@ -1,6 +1,8 @@
 """Tests of the lock names derived from the arguments of singleton tasks."""
 
 import datetime
+import enum
+import http
 import json
 import uuid
 from decimal import Decimal
@@ -66,6 +68,37 @@ def test_key_supports_dates_uuids_and_sets() -> None:
 )
 def test_values_of_different_types_have_different_keys(one: Any, other: Any) -> None:
     assert key_of("user", run, (one,), {}) != key_of("user", run, (other,), {})
+
+
+class Mode(enum.Enum):
+    FAST = 1
+
+
+@pytest.mark.parametrize(
+    ("default", "text"),
+    [
+        (sentinel("ALL"), "default()"),
+        (object(), "default()"),
+        (..., "default()"),
+        (datetime.timedelta(days=1), "default()"),
+        ([object()], "default()"),
+        (lambda: 1, "default()"),
+        (Mode.FAST, "default(Mode.FAST)"),
+        (json.dumps, "default(dumps)"),
+        (dict, "default(dict)"),
+        (http.HTTPStatus.OK, "200"),
+        (None, "null"),
+    ],
+)
+def test_default_need_not_be_serializable(default: Any, text: str) -> None:
+    def run(user: int, since: Any = default) -> None: ...
+
+    assert key_of(None, run, (1,), {}) == f"(since={text},user=1)"
+    assert key_of(None, run, (1, default), {}) == f"(since={text},user=1)"
+    assert key_of("since", run, (1,), {}) == f"(since={text})"
+    assert key_of("since", run, (1, text), {}) == f'(since="{text}")'
+    with pytest.raises(InvalidArgument, match="'since'"):
+        key_of(None, run, (1, object()), {})
 
 
 def test_extra_keyword_argument_does_not_collide_with_positional_only_parameter() -> None:

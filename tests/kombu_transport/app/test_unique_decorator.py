@@ -49,6 +49,18 @@ def test_unique_rejects_invalid_option(define, options, message):
         define(**options)
 
 
+ALL = sentinel("ALL")
+
+
+def test_unique_accepts_omitted_argument_with_sentinel_default(app):
+    @unique(app.task, bind=True, shared=False, name="sync")
+    def sync(self, user, since=ALL):
+        return self.request.headers[UNIQUE]
+
+    assert sync.delay(1).get() == "sync(since=default(),user=1)"
+    assert sync.delay(1, None).get() == "sync(since=null,user=1)"
+
+
 def test_unique_rejects_use_without_task_decorator(define):
     for mistake in (headers_of, define()):
         with pytest.raises(ConfigError, match=r"write @unique\(app.task"):

@@ -5,6 +5,7 @@ import functools
 import math
 import threading
 import tracemalloc
+import uuid
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any, cast
@@ -625,6 +626,33 @@ def test_memoize_requires_name_for_closures_and_lambdas(town: SimulatedCacheClie
         here.memoize()(lambda: 1)
     assert [here.memoize(name=f"add {by}")(adder(by))(1) for by in (1, 2)] == [2, 3]
     assert here.memoize(name="one")(lambda: 1).cache_key() == "one()"
+
+
+def scaled(number, by=SimpleNamespace(factor=2)):  # noqa: B008
+    return number * by.factor
+
+
+def with_default(default):
+    def describe(value=default):
+        return repr(value)
+
+    return describe
+
+
+def test_memoize_accepts_defaults_that_cannot_be_part_of_a_key(town):
+    memoize = town.client().cache().memoize()
+    assert memoize(scaled)(3) == 6
+    assert memoize(scaled).forget(3)
+    defaults = [sentinel("ALL"), math.sin, math.cos, *uuid.SafeUUID]
+    assert [memoize(with_default(each))() for each in defaults] == [*map(repr, defaults)]
+
+
+def test_memoize_requires_name_for_object_captured_in_default(town):
+    cache, describe = town.client().cache(), with_default(SimpleNamespace(owner="ann"))
+    with pytest.raises(InvalidArgument, match="name="):
+        cache.memoize()(describe)()
+    assert cache.memoize()(describe)(1) == "1"
+    assert "ann" in cache.memoize(name="ann")(describe)()
 
 
 class Account:
