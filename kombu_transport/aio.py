@@ -6,21 +6,31 @@
 Importing this module makes Celery's result objects awaitable. That is not done for every
 application, because some frameworks await any awaitable that a function returns.
 """
+# mypy: disable-error-code="overload-cannot-match"
 
 import asyncio
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Literal, Protocol, overload
 
+from celery import Signature, Task, chunks, group
 from celery._state import get_current_app
 from celery.backends.base import DisabledBackend
 from celery.exceptions import TimeoutError as CeleryTimeoutError
-from celery.result import EagerResult, ResultBase, assert_will_not_block
+from celery.result import (
+    AsyncResult,
+    EagerResult,
+    GroupResult,
+    ResultBase,
+    ResultSet,
+    assert_will_not_block,
+)
 
 import kombu_transport.require_broker  # noqa: F401
 from broker.errors import ConfigError
+from kombu_transport.app.task_types import Result, WithoutStubs
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.outbox.capture import current_transaction
 from kombu_transport.results.awaiting import THREADS_MAX, in_thread, receive_results
@@ -41,6 +51,29 @@ POLL_S: Final = 0.5
 _IS_SENDING: Final = ContextVar("raftmq_is_sending", default=False)
 
 
+class AwaitableResult(AsyncResult[Result]):
+    """How type checkers see the result that `send` returns."""
+
+    def __await__(self) -> Generator[Any, None, Result]:
+        return _await_result(self)
+
+
+class AwaitableGroupResult(GroupResult):
+    """The same for a group."""
+
+    def __await__(self) -> Generator[Any, None, list[Any]]:
+        return _await_result(self)
+
+
+class _Chained(Protocol):
+    """Matches the dictionary that mypy infers for `a.s() | b.s()` if their results differ.
+
+    `dict` would match every signature too, and so hide the type of its result.
+    """
+
+    def __or__(self, other: dict[str, Any], /) -> dict[str, Any]: ...
+
+
 async def run_sync[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a blocking function from an async task, in the thread that Celery gave that task.
 
@@ -59,6 +92,14 @@ async def run_sync[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs:
     return await asyncio.wrap_future(run.submit(copy_context().run, call))
 
 
+@overload
+async def send(task: WithoutStubs, /, **options: Any) -> Any: ...
+@overload
+async def send[R](task: Task[..., R], /, **options: Any) -> AwaitableResult[R]: ...
+@overload
+async def send(task: group | chunks, /, **options: Any) -> AwaitableGroupResult: ...
+@overload
+async def send[R = Any](task: Signature[R] | _Chained, /, **options: Any) -> AwaitableResult[R]: ...
 async def send(task: Any, /, **options: Any) -> Any:
     """Send a task, and return its result object once the broker has confirmed it.
 
@@ -98,6 +139,38 @@ def _in_callers_state(call: Callable[[], Any]) -> Callable[[], Any]:
     return run
 
 
+@overload
+async def wait(
+    result: WithoutStubs,
+    timeout: float | None = None,
+    *,
+    propagate: bool = True,
+    disable_sync_subtasks: bool = True,
+) -> Any: ...
+@overload
+async def wait[R](
+    result: AsyncResult[R],
+    timeout: float | None = None,
+    *,
+    propagate: Literal[True] = True,
+    disable_sync_subtasks: bool = True,
+) -> R: ...
+@overload
+async def wait[R](
+    result: AsyncResult[R],
+    timeout: float | None = None,
+    *,
+    propagate: bool,
+    disable_sync_subtasks: bool = True,
+) -> R | Any: ...
+@overload
+async def wait(
+    result: ResultSet,
+    timeout: float | None = None,
+    *,
+    propagate: bool = True,
+    disable_sync_subtasks: bool = True,
+) -> list[Any]: ...
 async def wait(
     result: Any,
     timeout: float | None = None,

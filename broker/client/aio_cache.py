@@ -7,7 +7,7 @@ A read that hits a valid local copy returns without suspending. Cached copies be
 of the `Client`, which threads may use concurrently.
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from copy import copy
 from typing import Any
 
@@ -108,13 +108,23 @@ class AsyncCache:
 
     # --- computing ------------------------------------------------------------------------
 
-    @signature_of(Cache.get_or_compute)
-    async def get_or_compute(self, *args: Any, **options: Any) -> Any:
+    async def get_or_compute[T](
+        self,
+        key: str,
+        function: Callable[[], Awaitable[T]],
+        ttl: float = 0.0,
+        *,
+        wait: float | None = WAIT,
+        timeout: float | None = None,
+    ) -> T:
         """Return the cached value, computing it on a miss. See `Cache.get_or_compute`.
 
         Here `function` must return an awaitable, such as a coroutine.
         """
-        return await self._cache.read_or_compute(self._locks, *args, **options)
+        value: T = await self._cache.read_or_compute(
+            self._locks, key, function, ttl, wait=wait, timeout=timeout
+        )
+        return value
 
     def memoize[**P, T](
         self, ttl: float = 0.0, *, key: Key = None, name: str = "", wait: float | None = WAIT
@@ -137,16 +147,16 @@ class AsyncCache:
         return await self._cache.execute_plan(plan, timeout)
 
 
-class AsyncMemoized[**P, T](BaseMemoized[P, Awaitable[T]]):
+class AsyncMemoized[**P, T](BaseMemoized[P, Awaitable[T], Coroutine[Any, Any, bool]]):
     """A coroutine function whose results are cached, created by `AsyncCache.memoize`."""
 
-    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         key = await self._keys.async_key_for(*args, **kwargs)
         value: T = await self._cache.get_or_compute(
             key, lambda: self._function(*args, **kwargs), self._ttl, wait=self._wait
         )
         return value
 
-    async def forget(self, *args: P.args, **kwargs: P.kwargs) -> bool:
+    async def forget(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Delete the cached result for these arguments. See `Memoized.forget`."""
         return bool(await self._cache.delete(await self._keys.async_key_for(*args, **kwargs)))

@@ -31,7 +31,7 @@ class Bank(BaseHTTPRequestHandler):
         self.send_response(429)
         self.send_header("Retry-After", str(int(seconds) + 1))
 
-    def log_message(self, *arguments: object) -> None:
+    def log_message(self, format: str, *args: object) -> None:
         """Suppress request logging."""
 
 

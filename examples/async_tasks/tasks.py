@@ -56,7 +56,7 @@ async def database() -> AsyncIterator[AsyncEngine]:
     engine = create_async_engine(DATABASE)
     try:
         async with engine.begin() as connection:  # a real application would use migrations
-            await connection.execute(CreateTable(Page.__table__, if_not_exists=True))
+            await connection.execute(CreateTable(Base.metadata.tables["pages"], if_not_exists=True))
         yield engine
     finally:
         await engine.dispose()

@@ -17,6 +17,7 @@ import time
 from contextvars import ContextVar
 
 from celery import Celery
+from celery.contrib.django.task import DjangoTask
 from celery.signals import before_task_publish
 from django.apps import apps
 
@@ -24,7 +25,7 @@ from raftmq import unique
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "examples.django_tenants.settings")
 
-app = Celery("tenants")
+app: Celery[DjangoTask] = Celery("tenants")
 app.config_from_object("django.conf:settings", namespace="CELERY")
 
 tenant: ContextVar[str | None] = ContextVar("tenant", default=None)

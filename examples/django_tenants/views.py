@@ -21,14 +21,18 @@ from raftmq.aio import send
 IN_STOCK = {"tea", "coffee", "cocoa"}
 
 
+def reply(text):
+    return HttpResponse(text, content_type="text/plain; charset=utf-8")
+
+
 def newsletter(request):
     send_newsletter.delay(200)
-    return HttpResponse("the newsletter is on its way")
+    return reply("the newsletter is on its way")
 
 
 def reset_password(request):
     send_mail.delay("Ada")
-    return HttpResponse("the mail is on its way")
+    return reply("the mail is on its way")
 
 
 @transaction.atomic
@@ -39,23 +43,24 @@ def place_order(request):
     update_sales.delay_on_commit(order.shop)
     if order.article not in IN_STOCK:
         transaction.set_rollback(True)
-        return HttpResponse(f"{order.article} is sold out")
-    return HttpResponse(f"ordered {order.article}")
+        return reply(f"{order.article} is sold out")
+    return reply(f"ordered {order.article}")
 
 
 def schedule_report(request):
-    shop, schedule = tenant.get(), schedules(app)
+    shop, schedule = str(tenant.get()), schedules(app)
     name = f"report-{shop}"
     # The scheduler sends the task outside any request, so the entry needs its own fairness key.
     report = send_report.s(shop).set(headers={"x-key": shop})
     schedule.set(name, crontab(hour=7, minute=0), report, timezone=request.POST["timezone"])
     schedule.run(name)
-    return HttpResponse(f"the next report is due at {schedule.get(name).next_run}")
+    entry = schedule.get(name)
+    return reply(f"the next report is due at {entry and entry.next_run}")
 
 
 async def contact(request):
     result = await send(send_mail.s("support"))
-    return HttpResponse(await result)
+    return reply(await result)
 
 
 urlpatterns = [

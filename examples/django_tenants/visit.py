@@ -2,13 +2,14 @@
 
 import os
 import time
+from typing import Any
 
 import django
 from django.test import Client
 
 
 def post(tenant: str, path: str, **form: str) -> None:
-    response = Client(HTTP_HOST=f"{tenant}.localhost").post(path, form)
+    response: Any = Client(HTTP_HOST=f"{tenant}.localhost").post(path, form)
     print(f"{tenant}: {response.content.decode()}")
 
 

@@ -7,8 +7,8 @@ DAY_S = 86_400
 
 
 def main() -> None:
-    remind.apply_async(["Ada"], countdown=7)
-    tomorrow = remind.apply_async(["Grace"], countdown=DAY_S)
+    remind.apply_async(("Ada",), countdown=7)
+    tomorrow = remind.apply_async(("Grace",), countdown=DAY_S)
 
     with Client(URL) as client:
         for found in client.find_tasks([tomorrow.id])[tomorrow.id]:

@@ -9,11 +9,10 @@ page, and the task continues with the next one.
 
 import os
 import time
-from typing import Any
 
 from celery import Celery
 
-from raftmq import resumable
+from raftmq import ResumableTask, resumable
 
 URL = os.environ.get(
     "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
@@ -28,7 +27,7 @@ def read_page(number: int) -> int:
 
 
 @resumable(app.task, bind=True)
-def add_up(self: Any, pages: int) -> int:
+def add_up(self: ResumableTask, pages: int) -> int:
     last, amount = self.progress or (0, 0)
     for page in range(last + 1, pages + 1):
         amount += read_page(page)

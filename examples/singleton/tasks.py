@@ -13,7 +13,7 @@ import time
 
 from celery import Celery
 
-from raftmq import singleton
+from raftmq import SingletonTask, singleton
 
 URL = os.environ.get(
     "RAFTMQ_URL", "raftmq://127.0.0.1:7650//;raftmq://127.0.0.1:7651//;raftmq://127.0.0.1:7652//"
@@ -36,7 +36,7 @@ account = Account()
 
 
 @singleton(app.task, key="customer", countdown=0.5, bind=True)
-def book(self, customer: str, amount: int) -> str:
+def book(self: SingletonTask, customer: str, amount: int) -> str:
     time.sleep(0.3)
     account.write(self.check_lock())  # raises LockLost if the lock was lost
     return f"{customer}: {amount} booked"

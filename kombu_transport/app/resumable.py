@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from decimal import Decimal
 from functools import partial, wraps
 from numbers import Real
-from typing import Any, Final
+from typing import Any, Final, Literal, overload
 from uuid import uuid4
 
 from celery import Signature, Task
@@ -27,6 +27,8 @@ from kombu_transport.app.resumable_run import (
     copy_call,
     without_call_header,
 )
+from kombu_transport.app.task_decorator import Base, Pydantic, TaskDecorator, given_options
+from kombu_transport.app.task_types import WithoutStubs
 from kombu_transport.app.unique import is_task_decorator, reject_unique_and_resumable
 from kombu_transport.runtime.async_runs import ASYNC_MARK
 from kombu_transport.runtime.transactions import watch_transactions
@@ -39,7 +41,14 @@ _START_OVER: Final = "raftmq_start_over"
 """The request attribute that has the argument `start_over` for as long as `retry` runs."""
 
 
-def resumable(task: Callable[..., Any], **options: Any) -> Callable[[Callable[..., Any]], Any]:
+def resumable(
+    task: Callable[..., Any],
+    *,
+    bind: bool = False,
+    base: type[Base] | None = None,
+    pydantic: Pydantic | None = None,
+    **options: Any,
+) -> TaskDecorator[Literal["resumable"], Literal[True], Base, Pydantic]:
     """Return a decorator that defines a task that survives deploys and crashes.
 
     Use `@resumable(app.task, bind=True)` in place of `@app.task(bind=True)`. The task calls
@@ -52,13 +61,17 @@ def resumable(task: Callable[..., Any], **options: Any) -> Callable[[Callable[..
 
     Args:
         task: `app.task` or `shared_task`.
+        bind: Must be True. Annotate `self` as `ResumableTask`.
+        base: Passed to `task`.
+        pydantic: Passed to `task`.
         **options: Arguments for `task`. `acks_late` and `reject_on_worker_lost` are always true.
 
     Raises:
         ConfigError: An option is invalid, or the task is also unique.
     """
+    options |= given_options(bind=bind, base=base, pydantic=pydantic)
     reject_unique_and_resumable(options := {**_REQUIRED, **options, "raftmq_resumable": True})
-    if not (is_task_decorator(task) and options.get("bind")):
+    if not (is_task_decorator(task) and bind):
         raise ConfigError(
             "write @resumable(app.task, bind=True) or @resumable(shared_task, bind=True)"
         )
@@ -77,11 +90,11 @@ def resumable(task: Callable[..., Any], **options: Any) -> Callable[[Callable[..
             return methods.run(self, args, kwargs)
 
         # Celery checks the arguments of a call against this, and finds Pydantic's models in it.
-        read: Any = inspect.signature if options.get("pydantic") else read_signature
+        read: Any = inspect.signature if pydantic else read_signature
         vars(run)["__signature__"] = read(function, follow_wrapped=False)
         return task(**{**methods.attributes(), **mark_task_limit(options), **options})(run)
 
-    return decorate
+    return TaskDecorator(decorate)
 
 
 class _Methods:
@@ -203,6 +216,10 @@ def _as_method(bound: Callable[..., Any]) -> Callable[..., Any]:
     return method
 
 
+@overload
+def run_interrupted(signature: WithoutStubs, *, after: int = 1) -> Any: ...
+@overload
+def run_interrupted[R](signature: Signature[R], *, after: int = 1) -> R: ...  # type: ignore[type-var]  # Celery is skipped
 def run_interrupted(signature: Any, *, after: int = 1) -> Any:
     """Run a resumable task in a test, interrupting and resuming it until it finishes.
 

@@ -21,13 +21,13 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial, wraps
-from typing import Any
+from typing import Any, cast
 
 from celery import Task, signals
 from celery._state import get_current_worker_task
 
 import kombu_transport.require_broker  # noqa: F401
-from broker.client.cache.memoized import Key, name_of_call
+from broker.client.cache.memoized import Key, name_of_call, names_in_key
 from broker.client.locks.lock import Lock
 from broker.client.scopes import scoped_name
 from broker.client.session.checks import truncate_with_hash
@@ -45,7 +45,7 @@ from kombu_transport.app.singleton_locks import (
     release_after_success,
     release_lock,
 )
-from kombu_transport.app.unique import names_in_key
+from kombu_transport.app.task_types import Arguments, DecoratedTask, Result
 from kombu_transport.config.options import limits_reconnecting
 from kombu_transport.publishing.argument_policy import task_policy
 from kombu_transport.publishing.secret_values import mask_values
@@ -122,7 +122,7 @@ def _note_worker(sender: Any, **_: object) -> None:
 signals.worker_init.connect(_note_worker)
 
 
-class SingletonTask(Task):
+class SingletonTask(DecoratedTask[Arguments, Result]):
     """Base class for singleton tasks: `@app.task(base=SingletonTask, singleton_key="user")`.
 
     In a worker, a direct or eager call waits for the lock. Elsewhere, it runs without one.
@@ -173,17 +173,17 @@ class SingletonTask(Task):
         # Celery uses `base` instead of the application's task class, which adds, for example,
         # Flask's context. The application of a shared task is not known before this point.
         if cls.__bases__ == (SingletonTask,) and (app := vars(cls).get("app")) is not None:
-            cls = _combined(cls, app.Task)
+            cls = combine_bases(cls, app.Task)
         task = object.__new__(cls)
         if not inspect.isdatadescriptor(inspect.getattr_static(cls, "run")):
             task.run = _locking_run(task)
         return task
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        call = self._wrapped_call()
+    def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+        call: Callable[..., Result] = self._wrapped_call()
         if inspect.iscoroutinefunction(declared_run(self)) and not self._is_delivered():
             return call(*args, **kwargs)  # `run` takes the lock when its coroutine is awaited
-        return self._call(call, args, kwargs)
+        return cast(Result, self._call(call, args, kwargs))
 
     def _call(self, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         request, is_delivered = self.request, self._is_delivered()
@@ -360,53 +360,9 @@ def _locking_run(task: SingletonTask) -> Callable[..., Any]:
     return run
 
 
-def _combined(first: type, second: type) -> Any:
+def combine_bases(first: type, second: type) -> Any:
     attributes = {"__module__": first.__module__, "__doc__": first.__doc__}
     return type(first.__name__, (first, second), attributes)
-
-
-def singleton(
-    task: Callable[..., Callable[..., Any]],
-    *,
-    key: Key = None,
-    on_running: str = "wait",
-    limit: int = 1,
-    name: str = "",
-    wait: float = 0.0,
-    countdown: float = 1.0,
-    countdown_max: float = 30.0,
-    ttl: float = 10.0,
-    across_tenants: bool = False,
-    base: type[Task] | None = None,
-    **options: Any,
-) -> Callable[[Callable[..., Any]], Any]:
-    """Return a decorator that defines a singleton task.
-
-    Use `@singleton(app.task, key="user", on_running="skip")` in place of `@app.task`. The arguments
-    from `key` to `across_tenants` set the `singleton_*` attributes of `SingletonTask`.
-
-    Args:
-        task: `app.task` or `shared_task`.
-        base: The task's base class, instead of the application's.
-        **options: Additional arguments for `task`.
-
-    Raises:
-        ConfigError: A singleton option is invalid.
-    """
-    base = base or SingletonTask
-    return task(
-        base=base if issubclass(base, SingletonTask) else _combined(SingletonTask, base),
-        singleton_key=key,
-        singleton_on_running=on_running,
-        singleton_limit=limit,
-        singleton_name=name,
-        singleton_wait=wait,
-        singleton_countdown=countdown,
-        singleton_countdown_max=countdown_max,
-        singleton_ttl=ttl,
-        singleton_across_tenants=across_tenants,
-        **options,
-    )
 
 
 def _validate_options(kind: type[SingletonTask]) -> None:

@@ -6,12 +6,12 @@ own base class, such as Django's with `delay_on_commit`.
 """
 
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from datetime import timedelta
-from typing import Any
+from typing import Any, Literal
 
 import kombu_transport.require_broker  # noqa: F401
-from broker.client.cache.memoized import Key, name_of_call
+from broker.client.cache.memoized import Key, name_of_call, names_in_key
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import ConfigError
 from broker.system.signatures import read_signature
@@ -23,6 +23,7 @@ from broker.wire.unique import (
     UNIQUE,
     unique_headers,
 )
+from kombu_transport.app.task_decorator import Base, Bind, Pydantic, TaskDecorator, given_options
 from kombu_transport.publishing.router_headers import with_headers
 from kombu_transport.worker.deploys.signatures import declared_run
 
@@ -35,8 +36,11 @@ def unique(
     quiet: float | timedelta | None = None,
     at_latest: float | timedelta | None = None,
     across_tenants: bool = False,
+    bind: Bind | None = None,
+    base: type[Base] | None = None,
+    pydantic: Pydantic | None = None,
     **options: Any,
-) -> Callable[[Callable[..., Any]], Any]:
+) -> TaskDecorator[Literal["unique"], Bind, Base, Pydantic]:
     """Return a decorator that defines a unique task.
 
     Use `@unique(app.task, key="page")` in place of `@app.task`. Per key, tenant and queue, at
@@ -51,6 +55,9 @@ def unique(
         quiet: Debounce the task: run it once no call has arrived for this many seconds.
         at_latest: The most seconds by which `quiet` delays a call. Defaults to ten times `quiet`.
         across_tenants: Also merge calls whose fairness key, schema or `raftmq_scope` differs.
+        bind: Passed to `task`. Annotate `self` as `UniqueTask`.
+        base: Passed to `task`.
+        pydantic: Passed to `task`.
         **options: Additional arguments for `task`.
 
     Raises:
@@ -62,6 +69,7 @@ def unique(
         raise ConfigError(f"name is {name!r}; it must be a string")
     if type(across_tenants) is not bool:
         raise ConfigError(f"across_tenants is {across_tenants!r}; it must be True or False")
+    options |= given_options(bind=bind, base=base, pydantic=pydantic)
     prefix = ACROSS_TENANTS if across_tenants else ""
     delays = unique_headers("any", quiet, at_latest)
 
@@ -92,10 +100,10 @@ def unique(
 
     def decorate(function: Callable[..., Any]) -> Any:
         reject_unique_and_resumable({"unique_id", *options, *dir(function)})
-        _check_key(key, function, is_bound=bool(options.get("bind")))
+        _check_key(key, function, is_bound=bool(bind))
         return task(apply_async=apply_async, unique_id=unique_id, **options)(function)
 
-    return decorate
+    return TaskDecorator(decorate)
 
 
 def _changes_key(task: Any, args: Any, kwargs: Any) -> bool:
@@ -124,19 +132,6 @@ def is_task_decorator(task: object) -> bool:
     if not callable(task) or hasattr(task, "delay"):
         return False
     return any(each.kind is each.VAR_KEYWORD for each in read_signature(task).parameters.values())
-
-
-def names_in_key(option: str, key: object) -> Sequence[str]:
-    """Return the argument names that a key lists. Raises `ConfigError` if it has the wrong type."""
-    if key is None or callable(key):
-        return ()
-    names = (key,) if isinstance(key, str) else key
-    if not (isinstance(names, list | tuple) and all(isinstance(one, str) for one in names)):
-        raise ConfigError(
-            f"{option} is {key!r}; it must be an argument name, a list of argument names, a "
-            "function or None"
-        )
-    return names
 
 
 def _check_key(key: object, function: Callable[..., Any], *, is_bound: bool) -> None:

@@ -165,15 +165,15 @@ class Cache(CacheCalls):
 
     # --- computing ------------------------------------------------------------------------
 
-    def get_or_compute(
+    def get_or_compute[T](
         self,
         key: str,
-        function: Callable[[], Any],
+        function: Callable[[], T],
         ttl: float = 0.0,
         *,
         wait: float | None = WAIT,
         timeout: float | None = None,
-    ) -> Any:
+    ) -> T:
         """Return the value of `key`. On a miss, call `function`, then store and return its result.
 
         To prevent a cache stampede, only one process computes the value while the others wait. If
@@ -192,12 +192,12 @@ class Cache(CacheCalls):
         Raises:
             LockTimeout: Another process was still computing the value after `wait` seconds.
         """
-        value = self.held(key, MISSING)
-        if value is not MISSING and value is not UNKNOWN:
-            return value
-        return run(
-            self.read_or_compute(self.client, key, function, ttl, wait=wait, timeout=timeout)
-        )
+        value: T = self.held(key, MISSING)
+        if value is MISSING or value is UNKNOWN:
+            value = run(
+                self.read_or_compute(self.client, key, function, ttl, wait=wait, timeout=timeout)
+            )
+        return value
 
     def memoize[**P, T](
         self, ttl: float = 0.0, *, key: Key = None, name: str = "", wait: float | None = WAIT

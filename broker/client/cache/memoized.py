@@ -19,10 +19,11 @@ import functools
 import inspect
 import json
 import uuid
+from abc import abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from importlib import import_module
 from types import EllipsisType, ModuleType
-from typing import Any, Final
+from typing import Any, Concatenate, Final, overload
 
 from broker.client.scopes import has_django_tenants, public_queries, scoped_name
 from broker.client.session.checks import (
@@ -30,7 +31,7 @@ from broker.client.session.checks import (
     check_text,
     truncate_with_hash,
 )
-from broker.errors import InvalidArgument
+from broker.errors import ConfigError, InvalidArgument
 from broker.system.signatures import read_signature
 from broker.wire.plain_values import DICT_TYPES
 
@@ -47,6 +48,19 @@ _PLAIN: Final[tuple[type[object], ...]] = (
 
 _MARKERS: Final = (sentinel, object, EllipsisType)
 """The types of values that have no state, and stand for an omitted argument."""
+
+
+def names_in_key(option: str, key: object) -> Sequence[str]:
+    """Return the argument names that a key lists. Raises `ConfigError` if it has the wrong type."""
+    if key is None or callable(key):
+        return ()
+    names = (key,) if isinstance(key, str) else key
+    if not (isinstance(names, list | tuple) and all(isinstance(one, str) for one in names)):
+        raise ConfigError(
+            f"{option} is {key!r}; it must be an argument name, a list of argument names, a "
+            "function or None"
+        )
+    return names
 
 
 def name_of_call(
@@ -248,54 +262,83 @@ def _hidden_state(function: Any) -> str:
     return "" if is_code or hasattr(function, "__wrapped__") else "a callable object"
 
 
-class BaseMemoized[**P, T]:
+type _Method[First, **Rest, R] = Callable[Concatenate[First, Rest], R]
+
+
+class BaseMemoized[**P, T, Forgotten]:
     """The non-blocking methods shared by `Memoized` and `AsyncMemoized`."""
 
     def __init__(
         self, cache: Any, function: Callable[P, T], ttl: float, wait: float | None, keys: CallKeys
     ) -> None:
         """Wrap `function`, storing its results in `cache`, a `Cache` or `AsyncCache`."""
-        functools.update_wrapper(self, function)  # type: ignore[arg-type]
+        functools.update_wrapper(self, function)
         self._cache, self._function, self._keys = cache, function, keys
         self._ttl, self._wait = ttl, wait
 
-    def cache_key(self, *args: P.args, **kwargs: P.kwargs) -> str:
+    @abstractmethod
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+
+    def cache_key(self, /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Return the cache key for a call with these arguments."""
         return self._keys.key_for(*args, **kwargs)
 
-    def __get__(self, instance: object, owner: type | None = None) -> Any:
+    # Type checkers ignore `classmethod` and `staticmethod` here, so the first parameter decides.
+    # Overloads that can both match have the same `self`, or mypy gives `Any` for a function that
+    # has `Any` anywhere in its signature.
+    @overload  # a parameter that accepts None would match the next ones by accident
+    def __get__(self: _Method[None, ..., Any], instance: object, owner: object, /) -> Any: ...  # type: ignore[misc]
+    @overload  # a method
+    def __get__[S, **Q, R](
+        self: _Method[S, Q, R], instance: S, owner: object, /
+    ) -> BoundMemoized[Q, R, Forgotten]: ...
+    @overload  # a class method
+    def __get__[S, **Q, R](
+        self: _Method[S, Q, R], instance: object, owner: S, /
+    ) -> BoundMemoized[Q, R, Forgotten]: ...
+    @overload  # a static method, or a method that is read from its class
+    def __get__[S, **Q, R](
+        self: _Method[S, Q, R], instance: object, owner: object, /
+    ) -> BoundMemoized[P, R, Forgotten]: ...
+    @overload
+    def __get__[R](
+        self: Callable[[], R], instance: object, owner: object, /
+    ) -> BoundMemoized[P, R, Forgotten]: ...
+    def __get__(self, instance: object, owner: object = None, /) -> Any:
         return self if instance is None else BoundMemoized(self, instance)
 
 
-class Memoized[**P, T](BaseMemoized[P, T]):
+class Memoized[**P, T](BaseMemoized[P, T, bool]):
     """A function whose results are cached, created by `Cache.memoize`."""
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         key = self._keys.key_for(*args, **kwargs)
         value: T = self._cache.get_or_compute(
             key, lambda: self._function(*args, **kwargs), self._ttl, wait=self._wait
         )
         return value
 
-    def forget(self, *args: P.args, **kwargs: P.kwargs) -> bool:
+    def forget(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Delete the cached result for these arguments, and return whether there was one."""
         return bool(self._cache.delete(self._keys.key_for(*args, **kwargs)))
 
 
-class BoundMemoized:
+class BoundMemoized[**P, T, Forgotten]:
     """A memoized method bound to an instance."""
 
     def __init__(self, function: Any, instance: object) -> None:
         self.__wrapped__, self.__self__ = function, instance
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        return self.__wrapped__(self.__self__, *args, **kwargs)
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        value: T = self.__wrapped__(self.__self__, *args, **kwargs)
+        return value
 
-    def cache_key(self, *args: Any, **kwargs: Any) -> str:
+    def cache_key(self, /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Return the cache key for a call with these arguments."""
         key: str = self.__wrapped__.cache_key(self.__self__, *args, **kwargs)
         return key
 
-    def forget(self, *args: Any, **kwargs: Any) -> Any:
+    def forget(self, /, *args: P.args, **kwargs: P.kwargs) -> Forgotten:
         """Delete the cached result for these arguments. Await this if the method is async."""
-        return self.__wrapped__.forget(self.__self__, *args, **kwargs)
+        forgotten: Forgotten = self.__wrapped__.forget(self.__self__, *args, **kwargs)
+        return forgotten

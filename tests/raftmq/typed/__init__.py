@@ -1,0 +1,1 @@
+"""A sample application for type checkers; see ../test_types.py."""
