@@ -5,12 +5,15 @@ Both libraries monkey-patch `threading` and `_thread` but keep the originals ava
 
 import _thread
 import os
+import re
 import signal
 import sys
+import threading
+import warnings
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 from broker.system.background import daemon_thread, reporting_failure, supervised
 
@@ -35,8 +38,10 @@ def is_patched() -> bool:
 def start_thread(run: Callable[[], None], name: str) -> None:
     """Call `run` in a new native daemon thread, and report the error if it fails.
 
+    `name` must start with "raftmq", which tells RaftMQ's threads from the application's.
     Raise RuntimeError if the thread cannot be started, for example during interpreter shutdown.
     """
+    _Forks.has_threads = True
     if is_patched():
         _original("start_new_thread")(supervised(run, name), ())
     else:
@@ -58,6 +63,33 @@ class _Forks:
     #: one item per fork in progress, since a child in a new PID namespace can have the same ID
     begun: ClassVar[list[None]] = []
     signals = signal.valid_signals()
+    has_threads = False  #: stays set, because libzmq's threads outlive their sessions
+
+
+_FORK_WARNING: Final = r"This process \(pid=\d+\) is multi-threaded, use of fork"
+
+
+def _filter_fork_warning() -> None:
+    """Keep Python's warning about a fork with threads for the application's own threads.
+
+    RaftMQ resets the state of its threads in the child, and as an error, the warning would stop a
+    worker that replaces a process. This runs before each fork, because filters can be replaced.
+    """
+    if not _Forks.has_threads:
+        return
+    ignore = ("ignore", re.compile(_FORK_WARNING, re.IGNORECASE), DeprecationWarning, None, 0)
+    if _has_foreign_threads():
+        with suppress(ValueError):
+            warnings.filters.remove(ignore)  # type: ignore[attr-defined]  # a list
+    elif ignore not in warnings.filters[:1]:  # each change makes Python repeat other warnings
+        warnings.filterwarnings("ignore", _FORK_WARNING, DeprecationWarning)
+
+
+def _has_foreign_threads() -> bool:
+    if is_patched():  # `threading` then lists greenlets
+        return False
+    foreign = (each for each in threading.enumerate() if not each.name.startswith("raftmq"))
+    return len(list(foreign)) > 1
 
 
 def _reset_child() -> None:
@@ -84,6 +116,7 @@ def _reset_child() -> None:
 
 if sys.platform != "win32":
     os.register_at_fork(before=partial(_Forks.begun.append, None), after_in_parent=_Forks.begun.pop)
+    os.register_at_fork(before=_filter_fork_warning)
     # A signal that is already pending aborts the first call before it reaches its `try`.
     os.register_at_fork(after_in_child=_reset_child)
     os.register_at_fork(after_in_child=_reset_child)

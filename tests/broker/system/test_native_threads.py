@@ -25,3 +25,26 @@ after_fork(lambda: os.write(1, b"reset"))
 os.wait() if os.fork() else os._exit(0)
 """
     assert subprocess.check_output([sys.executable, "-c", program], timeout=30) == b"reset"
+
+
+def test_fork_warns_only_about_the_threads_of_the_application():
+    program = """
+import os, threading, warnings
+from broker.system.native_threads import start_thread
+
+def fork():
+    try:
+        os.wait() if os.fork() else os._exit(0)
+        print("quiet")
+    except DeprecationWarning:
+        print("warned")
+
+start_thread(threading.Event().wait, "raftmq-test")
+fork()
+warnings.simplefilter("error")
+fork()
+threading.Thread(target=threading.Event().wait, daemon=True).start()
+fork()
+"""
+    said = subprocess.check_output([sys.executable, "-Werror", "-c", program], timeout=30)
+    assert said.split() == [b"quiet", b"quiet", b"warned"]
