@@ -29,7 +29,7 @@ from kombu.utils.compat import detect_environment
 
 from broker.system.background import supervised
 from kombu_transport.runtime.run_states import Event
-from kombu_transport.runtime.shutdown import wait_readable
+from kombu_transport.runtime.shutdown import skip_greenlet_cleanup, wait_readable
 from kombu_transport.worker.settlement import report
 
 logger = logging.getLogger(__name__)
@@ -121,6 +121,7 @@ def settling_ended_tasks(wait: Callable[..., None], _: object) -> Callable[..., 
 
     @wraps(wait)
     def settle_and_wait(worker: Any, *args: Any, **options: Any) -> None:
+        skip_greenlet_cleanup()  # `worker_shutting_down` is sent only after the pool has stopped
         _return_unstarted(worker.consumer)
         _settle_ended(worker, 0)
         with _waiting_worker.set(worker):
