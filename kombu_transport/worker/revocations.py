@@ -20,6 +20,7 @@ from celery.worker import state as worker_state
 from kombu.utils.functional import maybe_list
 
 from broker.wire.queues import task_key
+from kombu_transport.runtime import shared_memory
 from kombu_transport.worker.cancellation import mark_keys_revoked
 
 _notified: Final[OrderedDict[int, float]] = OrderedDict()
@@ -49,6 +50,14 @@ def adopt_revocation(task_id: str) -> None:
     if _is_notified(task_id):
         worker_state.revoked.add(task_id)
         _notified.pop(task_key(task_id), None)
+
+
+def forget_revocations() -> None:
+    """Forget all revoked tasks, once no worker runs in this process."""
+    for each in (_notified, worker_state.revoked, worker_state.revoked_stamps):
+        each.clear()
+    if (memory := shared_memory.current) is not None:
+        memory.revoked[: shared_memory.REVOKED_BYTES] = bytes(shared_memory.REVOKED_BYTES)
 
 
 def matching_received_stamps(revoke: Callable[..., Any], _: object) -> Callable[..., Any]:

@@ -61,6 +61,69 @@ def test_each_test_finds_nothing(raftmq_url, again):
         assert client.results.get("order") is None
         client.results.put("order", b"paid")
 """
+TRACES = """
+import logging, os, signal, sys, threading, warnings
+import celery, pytest
+from celery.utils.log import get_task_logger
+from kombu.asynchronous import get_event_loop
+from shop import app
+
+other = celery.Celery("other")
+found = {}
+
+@app.task
+def chat():
+    get_task_logger("shop").info("from a task")
+    logging.getLogger("shop.db").warning("from a library")
+    return app.conf.broker_url
+
+def process_state():
+    loggers = map(logging.getLogger, ("", "celery", "celery.task"))
+    return {
+        "loggers": [(each.handlers[:], each.level, each.propagate) for each in loggers],
+        "streams": (sys.stdout, sys.stderr, warnings.showwarning),
+        "signals": [signal.getsignal(each) for each in signal.valid_signals()],
+        "environment": {**os.environ, "PYTEST_CURRENT_TEST": ""},
+        "celery": (celery.current_app.main, celery._state.default_app, get_event_loop()),
+        "queues": list(app.amqp.queues.consume_from),
+        "options": app.conf.broker_transport_options,
+        "threads": {each for each in threading.enumerate() if "raftmq" not in each.name},
+    }
+
+def test_before():
+    found.update(process_state())
+
+@pytest.mark.parametrize("pool", ["solo", "threads", "prefork"])
+def test_logs_and_warnings_are_captured(raftmq_worker, monkeypatch, caplog, recwarn, pool):
+    monkeypatch.setenv("SHOP", "open")
+    caplog.set_level(logging.INFO)
+    raftmq_worker(app, pool=pool, queues="chat")
+    chat.apply_async(queue="chat", task_id="same").get(timeout=20)
+    warnings.warn("old", FutureWarning)
+    assert recwarn.pop(FutureWarning)
+    if pool != "prefork":
+        assert [caplog.messages.count(f"from a {each}") for each in ("task", "library")] == [1, 1]
+    app.control.revoke("same", reply=True, limit=1, timeout=20)
+
+def test_log_options_apply(raftmq_worker, tmp_path):
+    raftmq_worker(app, loglevel="INFO", logfile=str(tmp_path / "log"))
+    chat.delay().get(timeout=20)
+    assert (tmp_path / "log").read_text().count("from a task") == 1
+
+def test_shutdown_command_ends_with_its_test(raftmq_worker):
+    worker = raftmq_worker(app)
+    app.control.shutdown()
+    worker._exited.result(20)
+
+def test_next_worker_runs(raftmq_worker):
+    raftmq_worker(app)
+    assert chat.delay().get(timeout=20)
+
+def test_after(caplog):
+    assert process_state() == found
+    chat()
+    assert caplog.messages == ["from a library"]
+"""
 HANGS = """
 import pathlib, time
 
@@ -111,6 +174,12 @@ def test_fixtures_run_tasks_on_real_node(run: Run, tmp_path: Path, words: list[s
     assert process.returncode == 0, said
     assert "7 passed" in said
     assert list((tmp_path / "temporary").glob("raftmq-tests-*")) == []
+
+
+def test_worker_leaves_the_process_as_it_found_it(run: Run) -> None:
+    process = run("-vv", "--tb=short", "-W", "error", shop=SHOP, test_traces=TRACES)
+    said, _ = process.communicate(timeout=120)
+    assert "8 passed" in said and process.returncode == 0, said
 
 
 def test_node_exits_when_pytest_is_killed(run: Run, tmp_path: Path) -> None:
