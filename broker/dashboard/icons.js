@@ -36,6 +36,7 @@ const LOOKS = {
   scheduled: ["plain", "scheduled"],
   paused: ["warning", "paused"],
   interrupted: ["plain", "paused"],
+  hold: ["plain", "paused"],
   hung: ["warning", "warning"],
   retry: ["warning", "retrying"],
   retrying: ["warning", "retrying"],

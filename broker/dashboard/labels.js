@@ -13,6 +13,7 @@ const LABELS = [
   ["retried", ["retry", "RETRY"]],
   ["crashed", ["crashed", "CRASHED"]],
   ["interrupted", ["interrupted", "INTERRUPTED"]],
+  ["put on hold", ["hold", "HOLD"]],
   ["rejected", ["rejected", "REJECTED"]],
   ["lost", ["lost", "LOST"]],
   ["revoked", ["revoked", "REVOKED"]],

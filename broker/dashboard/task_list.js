@@ -16,7 +16,7 @@ const TABS = { ...LIVE, failed: "Failed", succeeded: "Succeeded" };
 const FIELDS = { task: "Task", queue: "Queue", key: "Fairness key", worker: "Worker" };
 /** Filters that are set only by links from other pages. */
 const LINKED = { exact_task: "Task", cause: "Cause", task_id: "ID", root_id: "Workflow", group_id: "Group" };
-const OUTCOMES = ["success", "failure", "expected", "retry", "crashed", "interrupted", "rejected", "lost", "revoked", "ignored", "merged"];
+const OUTCOMES = ["success", "failure", "expected", "retry", "crashed", "interrupted", "hold", "rejected", "lost", "revoked", "ignored", "merged"];
 const CHOICES = [["", "any"], ["failed", "failed, rejected or lost"], ...OUTCOMES.map((state) => [state, labelOf(state)])];
 const FAILED = /^((failed|failure|rejected|lost|expected),?)+$/;
 const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;

@@ -39,6 +39,7 @@ export function TaskName({ vhost, name, since }) {
         ["Failed", html`<${Failed} of=${total} />`],
         ["Expected errors", total.states.expected && html`<${Count} of=${total.states.expected} />`],
         ["Retried", html`<${Count} of=${total.states.retry ?? 0} />`],
+        ["Put on hold", total.states.hold && html`<${Count} of=${total.states.hold} />`],
         ["Lost", html`<${Count} of=${total.states.lost ?? 0} />`],
         ["Median run time", duration(total.ran_median_s)],
         ["p95 run time", duration(total.ran_p95_s)],

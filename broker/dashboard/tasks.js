@@ -38,7 +38,7 @@ export function Scheduled() {
 
 const ENDED = ["SUCCESS", "FAILURE", "REVOKED", "REJECTED", "IGNORED", "LOST"];
 // A running task is STARTED or has a custom state.
-const NOT_RUNNING = ["SCHEDULED", "QUEUED", "CHECKED_OUT", "RETRY", "CRASHED", "INTERRUPTED", "MERGED", "DEAD", "UNKNOWN"];
+const NOT_RUNNING = ["SCHEDULED", "QUEUED", "CHECKED_OUT", "RETRY", "CRASHED", "INTERRUPTED", "HOLD", "MERGED", "DEAD", "UNKNOWN"];
 
 /** Return whether a task failed without being sent, as a later step of a chain or a chord's callback does. */
 const isUnsent = ({ result, runs: [last] = [] }) => Boolean(result?.raftmq_unsent) || (last?.error === "ChordError" && !last.sent_ms);

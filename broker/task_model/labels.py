@@ -18,6 +18,7 @@ LABELS: Final = {
     "retried": ("retry", "RETRY"),
     "crashed": ("crashed", "CRASHED"),
     "interrupted": ("interrupted", "INTERRUPTED"),
+    "put on hold": ("hold", "HOLD"),
     "rejected": ("rejected", "REJECTED"),
     "lost": ("lost", "LOST"),
     "revoked": ("revoked", "REVOKED"),

@@ -33,6 +33,7 @@ class Status(Enum):
     RETRYING = "retry"  #: the last run requested a retry, but no message for it was found
     CRASHED = "crashed"  #: like RETRYING, but because the last run's process crashed
     INTERRUPTED = "interrupted"  #: like RETRYING, but the last run stopped at a checkpoint
+    HOLD = "hold"  #: like RETRYING, but the last run raised `Hold`
     SUCCEEDED = "success"
     FAILED = "failure"
     EXPECTED = "expected"  #: failed with an exception that the task declares in `throws`
@@ -85,6 +86,7 @@ _UNFINISHED: Final = (
     Status.RETRYING,
     Status.CRASHED,
     Status.INTERRUPTED,
+    Status.HOLD,
     Status.UNKNOWN,
 )
 _NEVER: Final = 1 << 62
@@ -137,7 +139,7 @@ def _is_repaired(run: Evidence, runs: list[Evidence]) -> bool:
 
 def _is_repeated(run: Evidence, runs: list[Evidence]) -> bool:
     """Return whether a requeued run has a successor, whose estimated publish time may be lower."""
-    is_requeued = run.status in (Status.CRASHED, Status.INTERRUPTED)
+    is_requeued = run.status in (Status.CRASHED, Status.INTERRUPTED, Status.HOLD)
     return is_requeued and any(each.at_ms > run.at_ms for each in runs)
 
 

@@ -93,6 +93,7 @@ class HoldMessage(ClientOperation, frozen=True, tag=111):
     id: int
     token: int
     hold_ms: int
+    end: bytes = b""  #: the run's encoded `TaskEnd`
 
 
 class Hold(ClientCommand, frozen=True, tag=25):
@@ -102,6 +103,7 @@ class Hold(ClientCommand, frozen=True, tag=25):
     id: int
     token: int
     hold_ms: int
+    end: bytes = b""  #: logged from `Release.V0_6`, because earlier replicas would ignore it
 
 
 # --- operator operations ------------------------------------------------------------------

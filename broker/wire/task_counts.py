@@ -13,20 +13,23 @@ from typing import Final
 
 import msgspec
 
-from broker.wire.task_ends import FAILED, EndState, TaskEnd
+from broker.wire.task_ends import FAILED, HOLD, STATE_NAMES, EndState, TaskEnd
 
 _FAILED: Final = frozenset(FAILED)
 NO_RUNS: Final = (0,) * EndState.EXPECTED
-"""Initial counts by state. The count of `EXPECTED` is appended by the first such run, so that the
-replicated state equals that of older nodes until then.
+"""Initial counts by state. Later counts are appended by the first such run, so that the replicated
+state equals that of older nodes until then.
 """
+COUNT_NAMES: Final = (*STATE_NAMES, HOLD)
+"""The name of each count. Runs that raised `Hold` are counted apart from the other retries."""
+_HOLDS: Final = COUNT_NAMES.index(HOLD)
 
 
 class TaskCounts(msgspec.Struct, array_like=True):
     """Statistics for the runs of one task name."""
 
     states: list[int] = msgspec.field(default_factory=lambda: list(NO_RUNS))
-    """Number of runs for each `EndState`; see `NO_RUNS`."""
+    """Number of runs for each of `COUNT_NAMES`; see `NO_RUNS`."""
     ran_us: int = 0  #: total run time
     ran: dict[int, int] = {}  #: run time histogram: bucket of microseconds -> runs
     waited: dict[int, int] = {}  #: wait time histogram: bucket of milliseconds -> runs
@@ -45,10 +48,15 @@ class TaskCounts(msgspec.Struct, array_like=True):
         """Number of runs that raised an expected error."""
         return sum(self.states[EndState.EXPECTED : EndState.EXPECTED + 1])
 
-    def count(self, end: TaskEnd, now_ms: int) -> None:
+    @property
+    def holds(self) -> int:
+        """Number of runs that raised `Hold`."""
+        return sum(self.states[_HOLDS : _HOLDS + 1])
+
+    def count(self, end: TaskEnd, now_ms: int, is_hold: bool = False) -> None:
         """Count one run. This is a hot path, because every replica calls it for every task."""
-        state, ran_us, waited_ms = end.state, end.ran_us, end.waited_ms
-        if state == len(self.states):
+        state, ran_us, waited_ms = _HOLDS if is_hold else end.state, end.ran_us, end.waited_ms
+        while state >= len(self.states):
             self.states.append(0)
         self.states[state] += 1
         if ran_us >= 0:

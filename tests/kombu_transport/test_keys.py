@@ -16,8 +16,10 @@ from kombu.pools import reset
 from broker.client import Client
 from broker.errors import InvalidArgument
 from broker.protocol import task_key
+from broker.wire.tasks import TaskFilter
 from kombu_transport import Hold, publish_together
 from kombu_transport.app.settings import SAFE_SETTINGS
+from tests.end_to_end.operations import run
 from tests.kombu_transport import keys_app as tasks
 from tests.kombu_transport.counting_api import counting_api, max_calls_in_window, rate_utilization
 from tests.support.celery_worker import Worker, lines_of
@@ -231,6 +233,20 @@ def test_hold_pauses_only_its_own_key(
         assert [line[0] for line in lines] == ["A", "B", "A", "A"]
         assert float(lines[2][1]) - shortened >= rest_s
         eventually(lambda: not client.queue_keys(queue).total, SOON_S, "no key to be left")
+
+        def history() -> list[tuple[str, str, str]]:
+            runs = client.tasks.runs(TaskFilter(task_id=held.id))
+            return [(each.state, each.key, each.message) for each in runs]
+
+        eventually(lambda: len(history()) > 1, SOON_S, "both runs")
+        assert history() == [
+            ("success", "A", ""),
+            ("hold", "A", "paused its fairness key for 600 s"),
+        ]
+        assert "was put on hold" in run(triple, f"task show {held.id} --timeline")
+        listed = run(triple, f"task list --state hold --queue {queue} --json")
+        assert held.id in listed and '"success"' not in listed
+        assert "HOLDS" in run(triple, "task stats --task hold_once")
 
 
 def test_long_task_counts_toward_rate_limit_only_at_start(triple: Cluster, tmp_path: Path) -> None:

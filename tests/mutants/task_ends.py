@@ -248,7 +248,7 @@ def removed_task_is_counted_by_each_leader(patch: pytest.MonkeyPatch) -> None:
 @mutant(RULES)
 def end_is_counted_twice_in_the_numbers(patch: pytest.MonkeyPatch) -> None:
     """The statistics count each finished task twice and disagree with the history."""
-    count = "counts.count(end, now_ms)"
+    count = "counts.count(end, now_ms, is_hold)"
     edit(patch, ShardNumbers, "count", count, f"{count}; {count}")
 
 

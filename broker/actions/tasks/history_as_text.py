@@ -11,7 +11,7 @@ from broker.task_model.labels import label_of
 from broker.wire.pressure import bytes_text
 from broker.wire.retry_outcomes import CauseOutcome
 from broker.wire.status import count_text, duration_text, period_text, printable, timestamp_text
-from broker.wire.task_ends import CRASH_ERROR, EXPECTED
+from broker.wire.task_ends import CRASH_ERROR, EXPECTED, HOLD
 from broker.wire.tasks import DAY_MS, HistoryGap, HistorySize
 lazy from broker.actions.tasks.task_list.views import ListedTask
 lazy from broker.actions.tasks.timeline.views import TaskLine
@@ -167,6 +167,9 @@ def stats_text(numbers: TaskNumbers, until: str, task: str = "") -> str:
     if expected := total.states.get(EXPECTED):
         failed += f", {count_text(expected, 'expected error')}"
         columns = {**columns, "EXPECTED": lambda each: each.states.get(EXPECTED, 0)}
+    if holds := total.states.get(HOLD):
+        failed += f", {holds:,} put on hold"
+        columns = {**columns, "HOLDS": lambda each: each.states.get(HOLD, 0)}
     return (
         f"{count_text(total.runs, 'run')} {span}; {failed}\n\n"
         f"{format_item_table(numbers.tasks, columns, kept=3)}"

@@ -64,8 +64,8 @@ class RunFilters(Action, kw_only=True):
         str,
         Meta(
             description=f"Comma-separated states: {', '.join(STATE_LABELS)}. Failed includes "
-            "rejected and lost, unless it is spelled failure. Retried includes crashed and "
-            "interrupted."
+            "rejected and lost, unless it is spelled failure. Retried includes crashed, "
+            "interrupted and put on hold."
         ),
         InCommand(metavar="STATES"),
     ] = ""
@@ -96,8 +96,9 @@ class RunFilters(Action, kw_only=True):
         check_time("until", self.until)
         if not parse_states(self.state) and self.state:
             raise ConfigError(f"state '{excerpt(self.state)}' does not name a state")
-        if (only := self._requeue) and (self.error or self.state.strip(" ,").lower() != only):
-            raise ConfigError(f"state {only} cannot be combined with other states or with error")
+        if (only := self._requeue) and (self.error or len(split_states(self.state)) > 1):
+            label = label_of(only)
+            raise ConfigError(f"state {label} cannot be combined with other states or with error")
         if self.error.strip().endswith("."):
             raise ConfigError(f"error '{excerpt(self.error)}' has no class name after the dot")
         if self.task and self.exact_task:

@@ -78,7 +78,7 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     task_id: str
     found: list[TaskPlace]  #: locations of the task's messages
     state: str
-    """SCHEDULED, QUEUED, CHECKED_OUT, STARTED or a custom state; RETRY, CRASHED, INTERRUPTED;
+    """SCHEDULED, QUEUED, CHECKED_OUT, STARTED or a custom state; RETRY, CRASHED, INTERRUPTED, HOLD;
     SUCCESS, FAILURE, REVOKED, REJECTED, IGNORED, LOST, MERGED, DEAD; UNKNOWN."""
     worker: str = ""  #: the worker that has the task or last had it
     since_ms: int | None = None  #: when that worker received the task

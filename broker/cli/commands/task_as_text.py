@@ -16,7 +16,7 @@ from broker.tables import Cell, Columns, fields, format_item_table
 from broker.task_model.labels import label_of
 from broker.wire.queues import FAILED_TASKS, LOST_OUTCOME, LOST_TASKS, UNROUTABLE_TASKS, state_label
 from broker.wire.status import printable, timestamp_text
-from broker.wire.task_ends import INTERRUPTED
+from broker.wire.task_ends import HOLD, INTERRUPTED
 lazy from broker.actions.tasks.show import RAISED, TaskLoss, TaskResult, TaskView
 lazy from broker.actions.tasks.timeline.traces import exception_message
 lazy from broker.client import TaskRun
@@ -52,7 +52,7 @@ def task_text(seen: TaskView) -> str:
         ("due", None if seen.due_ms is None else timestamp_text(seen.due_ms)),
     ]
     told: dict[str, Cell] = {"task": seen.task or None, "arguments": seen.arguments or None}
-    told = told if run is None or run.state == INTERRUPTED else _run_fields(run)
+    told = told if run is None or run.state in (INTERRUPTED, HOLD) else _run_fields(run)
     stored = {} if result is None else _result_fields(result, has_run=run is not None)
     details = told | stored
     first = [

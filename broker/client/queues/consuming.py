@@ -234,7 +234,10 @@ class ConsumerManager(SessionComponent):
             self.settle((delivery,), _RELEASE)
         elif not delivery.checkouts.lost:
             self._release(delivery.checkouts, delivery.message)
-        self._send_instead(lambda seq: p.HoldMessage(seq, *_delivery_identity(delivery), hold_ms))
+        # Otherwise, the record would also go with the settlement of the message's next delivery.
+        self._ends.pop((delivery.checkouts, delivery.message.id), None)
+        details = (*_delivery_identity(delivery), hold_ms, delivery.end)
+        self._send_instead(lambda seq: p.HoldMessage(seq, *details))
         self.handover.free_slot(delivery)
         self.handover.stop_read_ahead(delivery.consumer.window)  # the key may have buffered tasks
 

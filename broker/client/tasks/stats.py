@@ -12,8 +12,16 @@ from typing import Any, Final
 
 import msgspec
 
-from broker.wire.task_counts import BUCKETS, NO_RUNS, TaskCounts, add_states, quantile, unpack_page
-from broker.wire.task_ends import STATE_NAMES, EndState
+from broker.wire.task_counts import (
+    BUCKETS,
+    COUNT_NAMES,
+    NO_RUNS,
+    TaskCounts,
+    add_states,
+    quantile,
+    unpack_page,
+)
+from broker.wire.task_ends import EndState
 from broker.wire.tasks import matches_task_name
 
 TASK_STEPS_MAX: Final = 200_000
@@ -257,7 +265,7 @@ def _figures(counts: TaskCounts) -> dict[str, Any]:
     return {
         "runs": sum(counts.states),
         "failed": counts.failed,
-        "states": {name: n for name, n in zip(STATE_NAMES, counts.states, strict=False) if n},
+        "states": {name: n for name, n in zip(COUNT_NAMES, counts.states, strict=False) if n},
         "ran_median_s": ran_s(0.5),
         "ran_p95_s": ran_s(0.95),
         "ran_total_s": total_s,

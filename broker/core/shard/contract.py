@@ -65,7 +65,9 @@ type InFlightMessage = tuple[int, str]
 class TaskLedger:
     """Receives task and worker events from a shard's queues. The base class ignores them."""
 
-    def record_run_end(self, vhost: str, queue: str, message: int, end: bytes) -> None:
+    def record_run_end(
+        self, vhost: str, queue: str, message: int, end: bytes, *, is_hold: bool = False
+    ) -> None:
         """Record that a task run has finished. `end` is an encoded `TaskEnd`."""
 
     def interrupted_ms(self, message: int) -> int:

@@ -14,8 +14,7 @@ from broker.services.history.statistics import encode_counts_by_vhost, with_slic
 from broker.services.history.trends import Trend
 from broker.wire.metadata import CLOSED_BY_RESTORE
 from broker.wire.status import GONE_MS, RECENT_MS, ShardTasks, TaskStatus
-from broker.wire.task_counts import decode_counts
-from broker.wire.task_ends import STATE_NAMES
+from broker.wire.task_counts import COUNT_NAMES, decode_counts
 from broker.wire.tasks import SPANS_MS, Deploy
 
 DEPLOYS_SHOWN: Final = 50
@@ -97,7 +96,7 @@ def _status(
     return TaskStatus(
         vhost=vhost,
         task=task,
-        states=dict(zip(STATE_NAMES, trend.states, strict=False)),
+        states=dict(zip(COUNT_NAMES, trend.states, strict=False)),
         ran_total_s=trend.ran_us / 1e6,
         ended=counted.ended,
         failed=counted.failed,

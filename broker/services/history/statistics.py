@@ -122,12 +122,21 @@ class ShardNumbers(msgspec.Struct, array_like=True, dict=True):
         """
         return Counter(vhost for vhost, _ in self.trends)
 
-    def count(self, vhost: str, end: TaskEnd, now_ms: int, *, per_vhost: bool = True) -> None:
+    def count(
+        self,
+        vhost: str,
+        end: TaskEnd,
+        now_ms: int,
+        *,
+        per_vhost: bool = True,
+        is_hold: bool = False,
+    ) -> None:
         """Count a run that has just finished.
 
         Args:
             per_vhost: If false, the limit of `NAMES_MAX` task names applies to all virtual hosts
                 together; see `Rules.limits_names_per_vhost`.
+            is_hold: Whether a `Hold` command has reported the run.
         """
         fine = self.fine
         if now_ms >= fine.start_ms + FINE_MS:
@@ -136,7 +145,7 @@ class ShardNumbers(msgspec.Struct, array_like=True, dict=True):
             counts = fine.open[vhost][end.task]
         except KeyError:
             counts = self._open(vhost, end.task, per_vhost=per_vhost)
-        counts.count(end, now_ms)
+        counts.count(end, now_ms, is_hold)
 
     def _open(self, vhost: str, name: str, *, per_vhost: bool) -> TaskCounts:
         trends = self.trends

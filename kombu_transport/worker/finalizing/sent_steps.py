@@ -16,7 +16,7 @@ from broker.errors import Refused
 from broker.task_model.status import SLACK_MS
 from broker.task_model.workflows import TASK, parse_links, parse_signature
 from broker.wire.queues import MessageView
-from broker.wire.task_ends import CRASHED, INTERRUPTED, EndState
+from broker.wire.task_ends import REQUEUE_ERRORS, EndState
 from kombu_transport.publishing.broker_requests import live_messages
 from kombu_transport.worker.outcome.facts import VALUE_LOST, Signal, TaskOutcome
 
@@ -24,7 +24,7 @@ BODY_MAX: Final = 65_536
 """Size of the largest message from which a return value is recovered."""
 RETURNED: Final = "its process was lost after the task had returned"
 
-_CONTINUING: Final = ("retry", "ignored", CRASHED, INTERRUPTED)
+_CONTINUING: Final = ("retry", "ignored", *REQUEUE_ERRORS)
 """States of earlier runs that leave a call's next step to a later one."""
 
 

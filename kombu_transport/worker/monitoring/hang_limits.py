@@ -64,7 +64,8 @@ def usual_of(counts: TaskCounts) -> Usual:
     Otherwise, terminating a few hung runs would hide the next ones.
     """
     timed = sum(counts.ran.values())
-    completed = min(timed, sum(counts.states[state] for state in _COMPLETED) + counts.expected)
+    completed = sum(counts.states[state] for state in _COMPLETED) + counts.expected + counts.holds
+    completed = min(timed, completed)
     p95_us = quantile(counts.ran, 0.95 * completed / timed) if completed else None
     return Usual(counts.states[EndState.SUCCESS], None if p95_us is None else p95_us / 1e6)
 

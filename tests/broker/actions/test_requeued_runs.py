@@ -8,7 +8,7 @@ from broker.actions.tasks.timeline.views import TaskLine
 
 
 @pytest.mark.parametrize("sent_ms", [900, 1000, 1100])
-@pytest.mark.parametrize("state", ["crashed", "interrupted"])
+@pytest.mark.parametrize("state", ["crashed", "interrupted", "hold"])
 def test_redelivery_is_not_sent_again_and_waits_since_its_requeue(state, sent_ms):
     task = {"task_id": "1", "task": "export", "queue": "q", "worker": "w"}
     first = TaskLine(**task, state=state, sent_ms=1000, begun_ms=2000, ended_ms=60_000)

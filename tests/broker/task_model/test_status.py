@@ -92,6 +92,10 @@ CASES = {
         [run("interrupted", 5000, 6000), run("success", 4900), result("SUCCESS", 4900)],
         Status.SUCCEEDED,
     ),
+    "held, then run with a lower publish time": (
+        [run("hold", 5000, 6000), run("success", 4900)],
+        Status.SUCCEEDED,
+    ),
     "redelivered with a lower publish time": (
         [run("crashed", 5000, 6000), run("failure", 4900)],
         Status.FAILED,

@@ -73,7 +73,7 @@ def check(world):
         return interference
     expected = UNDISTURBED[end][ACKS.index(ack)]
     assert fate == expected
-    assert has_record == ((end, settlement) != ("write unknown", RELEASE) and end != "hold")
+    assert has_record == ((end, settlement) != ("write unknown", RELEASE))
     assert crashes == ((end, settlement) == ("crash", REQUEUE))
     is_lost = ack == "early" and end in ("crash", "write unknown", "write rejected")
     assert world.kept == ([LOST_TASKS] if is_lost else [])

@@ -32,6 +32,7 @@ _ENDS: Final = {
     "retry": ("requested a retry", "requested a retry"),
     "crashed": ("crashed", "crashed"),
     "interrupted": ("was interrupted", "were interrupted"),
+    "hold": ("was put on hold", "were put on hold"),
     "rejected": ("was rejected", "were rejected"),
     "revoked": ("was revoked", "were revoked"),
     "lost": ("was lost", "were lost"),

@@ -12,6 +12,7 @@ from broker.services.queues.state import ShardQueues
 from broker.wire import commands as c
 from broker.wire.base import Command
 from broker.wire.keys import DEFAULT_KEY_SETTINGS, KEYS_PER_QUEUE_MAX
+from broker.wire.queues import REMOVED
 
 TOO_MANY_KEYS: Final = (
     f"the queue has reached its limit of {KEYS_PER_QUEUE_MAX} fairness keys: "
@@ -55,6 +56,10 @@ class KeyCommands:
         if found is None:
             return
         queue = self._state.as_keyed_queue(found)
+        if command.end and queue.ending_of(command.id) < REMOVED:  # else it has its final record
+            queue.context.ledger.record_run_end(
+                queue.vhost, queue.name, command.id, command.end, is_hold=True
+            )
         queue.hold(command.id, command.hold_ms)
         queue.settle(command.session, c.Outcome.RELEASE, (command.id,))
         self._state.sessions[command.session].prune_former_consumers()

@@ -6,14 +6,17 @@ import msgspec
 
 from broker import protocol as p
 from broker.core.cluster.cluster import Cluster
+from broker.core.cluster.run_records import logged_run_record
 from broker.errors import Code
 from broker.services.queues.task_headers import task_headers
 from broker.wire import commands as c
 from broker.wire import keys as wire
 from broker.wire import plans
-from broker.wire.base import convert_struct
+from broker.wire.base import MEMORY_SHARD, convert_struct
 from broker.wire.commands import encode
+from broker.wire.features import Release
 from broker.wire.key_limits import RUNNING_MAX, extract_limits, limits_error, rate_of
+from broker.wire.task_ends import HOLD, decode_end, outcome_of
 
 _PACKED_KEY: Final = msgspec.msgpack.encode(wire.KEY)
 
@@ -57,8 +60,16 @@ class KeyPlanner:
         """Return the command for a consumer's `StartMessage` or `HoldMessage`."""
         if isinstance(operation, p.HoldMessage):
             plans.reject_if(plans.range_error(operation, (("hold_ms", 0, wire.HOLD_MS_MAX),)))
-            return convert_struct(c.Hold, operation, caller)
+            return convert_struct(c.Hold, operation, caller, end=self._logged_run(operation))
         return convert_struct(c.Start, operation, caller)
+
+    def _logged_run(self, operation: p.HoldMessage) -> bytes:
+        """Return the record of a hold's run, or b"" if it is invalid or cannot be stored."""
+        cluster, end = self._cluster, decode_end(operation.end)
+        if end is None or outcome_of(end) != HOLD or operation.shard == MEMORY_SHARD:
+            return b""
+        is_supported = cluster.shard_zero.machine.features >= Release.V0_6
+        return logged_run_record(cluster, operation.end) if is_supported else b""
 
     def plan_key_operation(
         self,

@@ -44,3 +44,6 @@ def test_usual_run_time_ignores_terminated_and_unstarted_runs():
             counts.count(build_run_record({"id": "1", "task": "t"}, state, 1, "w", ran_us), 1)
     assert usual_of(counts) == (20, pytest.approx(1, rel=0.125))
     assert usual_of(TaskCounts()) == (0, None)
+    for _ in range(15):  # these have ended by themselves
+        counts.count(build_run_record({"id": "1", "task": "t"}, EndState.RETRY, 1, "w", 9), 1, True)
+    assert usual_of(counts) == (20, pytest.approx(1, rel=0.125))
