@@ -75,21 +75,16 @@ def _filter_fork_warning() -> None:
     RaftMQ resets the state of its threads in the child, and as an error, the warning would stop a
     worker that replaces a process. This runs before each fork, because filters can be replaced.
     """
-    if not _Forks.has_threads:
+    # With gevent or eventlet, `threading` lists greenlets.
+    are_own = [] if is_patched() else [t.name.startswith("raftmq") for t in threading.enumerate()]
+    if not (_Forks.has_threads or any(are_own)):
         return
     ignore = ("ignore", re.compile(_FORK_WARNING, re.IGNORECASE), DeprecationWarning, None, 0)
-    if _has_foreign_threads():
+    if are_own.count(False) > 1:
         with suppress(ValueError):
             warnings.filters.remove(ignore)  # type: ignore[attr-defined]  # a list
     elif ignore not in warnings.filters[:1]:  # each change makes Python repeat other warnings
         warnings.filterwarnings("ignore", _FORK_WARNING, DeprecationWarning)
-
-
-def _has_foreign_threads() -> bool:
-    if is_patched():  # `threading` then lists greenlets
-        return False
-    foreign = (each for each in threading.enumerate() if not each.name.startswith("raftmq"))
-    return len(list(foreign)) > 1
 
 
 def _reset_child() -> None:

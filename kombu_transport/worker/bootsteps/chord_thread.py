@@ -18,7 +18,8 @@ CHECK_S: Final = 60.0
 class ChordThread(bootsteps.StartStopStep):
     """The bootstep for `kombu_transport.results.abandoned_chords`."""
 
-    requires = ("celery.worker.components:Pool",)  # start the thread after the pool has forked
+    # Start the thread after these have forked.
+    requires = ("celery.worker.components:Pool", "celery.worker.components:Beat")
 
     def __init__(self, worker: Any, **options: Any) -> None:
         super().__init__(worker, **options)

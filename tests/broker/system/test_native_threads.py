@@ -27,10 +27,11 @@ os.wait() if os.fork() else os._exit(0)
     assert subprocess.check_output([sys.executable, "-c", program], timeout=30) == b"reset"
 
 
-def test_fork_warns_only_about_the_threads_of_the_application():
-    program = """
+@pytest.mark.parametrize("start", ["start_thread(*job)", "daemon_thread(*job).start()"])
+def test_fork_warns_only_about_the_threads_of_the_application(start):
+    program = f"""
 import os, threading, warnings
-from broker.system.native_threads import start_thread
+from broker.system.native_threads import daemon_thread, start_thread
 
 def fork():
     try:
@@ -39,7 +40,8 @@ def fork():
     except DeprecationWarning:
         print("warned")
 
-start_thread(threading.Event().wait, "raftmq-test")
+job = threading.Event().wait, "raftmq-test"
+{start}
 fork()
 warnings.simplefilter("error")
 fork()

@@ -293,6 +293,19 @@ def test_declined_message_can_return_without_suspending_deliveries(scene: CoreHa
     assert (scene.got(), scene.window.unsettled) == ([50, 51], 2)
 
 
+def test_record_of_held_run_is_sent_only_with_its_hold(scene: CoreHarness) -> None:
+    scene.consumer()
+    scene.exchange(scene.deliver(50))
+    (delivery,) = scene.take_deliveries()
+    delivery.end = b"record"
+    scene.core.consuming.hold(delivery, 0, has_begun=False)
+    (hold,) = scene.exchange()
+    scene.exchange(Confirmed((hold.seq,)), scene.deliver(50, token=60))
+    scene.core.consuming.settle(scene.take_deliveries(), Outcome.RELEASE)
+    (release,) = scene.exchange()
+    assert (hold.end, release.ids, release.ends) == (b"record", (50,), ())
+
+
 def test_message_without_consumer_is_released(scene: CoreHarness) -> None:
     assert scene.exchange(scene.deliver(50)) == [SettleMessages(1, 3, 9, Outcome.RELEASE, (50,))]
 
