@@ -26,8 +26,9 @@ lazy from celery import current_app
 
 from broker.client import Client, Consumer, Delivery, Outcome
 from broker.client.queues.start_marks import StartMark
-from broker.errors import Code, NoRoute, RaftMQError, Unavailable
+from broker.errors import Code, NoRoute, PreconditionFailed, RaftMQError, Unavailable
 from broker.protocol import Content
+from broker.wire.arguments import ALREADY_EXISTS, AppliedArguments
 from broker.wire.plain_values import plain
 from broker.wire.set_aside import WaitCause
 from kombu_transport.batch import PublishBatch
@@ -309,8 +310,9 @@ class Channel(StdChannel):
     ) -> None:
         """Declare an exchange.
 
-        Raises a channel error with code 540 for an unsupported type, 406 if the exchange exists
-        with different settings, or 404 if `passive` is set and the exchange does not exist.
+        An existing exchange is left unchanged. Raises a channel error with code 540 for an
+        unsupported type, 406 for an invalid argument, or 404 if `passive` is set and the exchange
+        does not exist.
         """
         if type not in EXCHANGE_TYPES and not passive:
             kinds = ", ".join(sorted(EXCHANGE_TYPES))
@@ -319,7 +321,8 @@ class Channel(StdChannel):
                 Code.NOT_IMPLEMENTED,
             )
         self._call_broker(
-            self._broker.declare_exchange,
+            declare_exchange,
+            self._broker,
             exchange,
             type,
             durable=bool(durable),
@@ -378,9 +381,10 @@ class Channel(StdChannel):
     ) -> queue_declare_ok_t:
         """Declare a queue and return its name, ready message count and consumer count.
 
-        An empty name is replaced by a generated one. Raises a channel error with code 404 if
-        `passive` is set and the queue does not exist, 405 if the queue is exclusive to another
-        connection, or 406 if it is a stream or exists with different settings.
+        An empty name is replaced by a generated one, and an existing queue is left unchanged.
+        Raises a channel error with code 404 if `passive` is set and the queue does not exist, 405
+        if the queue is exclusive to another connection, or 406 if it is a stream, an argument is
+        invalid or `exclusive` differs from the queue's.
 
         Before raising 405, an exclusive declaration is retried for `session_grace` plus `LOCKED_S`
         seconds, which is long enough for a dead client's session to expire.
@@ -410,6 +414,15 @@ class Channel(StdChannel):
                 time.sleep(LOCKED_RETRY_S)
             else:
                 return queue_declare_ok_t(info.name, info.messages, info.consumers)
+
+    def apply_arguments(
+        self, name: str, application: str, arguments: dict[str, Any], *, is_exchange: bool
+    ) -> AppliedArguments:
+        """Change the arguments of an existing queue or exchange, as a worker does at its start."""
+        applied: AppliedArguments = self._call_broker(
+            self._broker._apply_arguments, name, application, arguments, is_exchange=is_exchange
+        )
+        return applied
 
     def queue_bind(
         self,
@@ -794,6 +807,16 @@ class Channel(StdChannel):
             return operation(*args, **kwargs)
         with waiting_until_stopping(self._broker.timeout):
             return operation(*args, **kwargs)
+
+
+def declare_exchange(client: Client, name: str, kind: str, **options: Any) -> None:
+    """Declare an exchange that may have another type, as it does while a deploy changes that."""
+    try:
+        client.declare_exchange(name, kind, **options)
+    except PreconditionFailed as error:
+        if f"{ALREADY_EXISTS} kind=" not in error.text:
+            raise
+        logger.warning("%s. It keeps its type unless a worker changes it at its start.", error.text)
 
 
 def _discard(message: Message) -> None:

@@ -12,9 +12,11 @@ from typing import Any, Final
 from amqp.exceptions import AMQPError, NotFound
 from kombu import Connection, Queue
 from kombu.exceptions import KombuError
+from kombu.transport.base import RABBITMQ_QUEUE_ARGUMENTS, to_rabbitmq_queue_arguments
 
 import kombu_transport.require_broker  # noqa: F401
 from broker.errors import RaftMQError
+from broker.wire.plain_values import plain
 
 CONCURRENCY: Final = 32
 """Number of queues that are declared concurrently."""
@@ -22,6 +24,13 @@ QUEUES_MIN: Final = 8
 """Minimum number of queues for concurrent declaration. Below it, Kombu declares them as usual."""
 
 log = logging.getLogger(__name__)
+
+
+def arguments_of(queue: Queue) -> dict[str, Any]:
+    """Return the arguments with which Kombu declares a queue, including its shortcuts."""
+    shortcuts = {name: getattr(queue, name, None) for name in RABBITMQ_QUEUE_ARGUMENTS}
+    given = to_rabbitmq_queue_arguments(queue.queue_arguments or {}, **shortcuts)
+    return {name: plain(value) for name, value in given.items()}
 
 
 def declare_queues(connection: Connection, queues: Iterable[Queue]) -> None:

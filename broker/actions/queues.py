@@ -11,6 +11,9 @@ from broker.actions.queues_as_text import queue_text
 from broker.actions.shell_words import command_line
 from broker.errors import ConfigError, NotFound, RaftMQError
 from broker.wire.access import Role
+from broker.wire.base import displayable_table, equivalent
+from broker.wire.rate_spellings import with_canonical_rates
+from broker.wire.settings import with_ignored_from, without_unlimited
 from broker.wire.status import QueueStatus, count_text
 lazy from broker.client import Client
 lazy from broker.client.queues.statuses import own_queues, require_counts
@@ -24,6 +27,7 @@ class QueueDeclared(msgspec.Struct, frozen=True):
     name: str
     ready: int
     consumers: int
+    ignored: list[str] = []  #: the given arguments that the existing queue does not have
 
 
 class Removed(msgspec.Struct, frozen=True):
@@ -60,9 +64,9 @@ class ShowQueue(ReadAction):
 
 
 class CreateQueue(Action):
-    """Create a queue, unless an identical one already exists.
+    """Create a queue, unless it already exists.
 
-    Applications that declare the same queue must use the same arguments.
+    An existing queue keeps its arguments. To change its settings, set a policy.
     """
 
     command = "queue create"
@@ -94,11 +98,26 @@ class CreateQueue(Action):
             auto_delete=self.auto_delete,
             arguments=self.arguments or None,
         )
-        return QueueDeclared(*declared)
+        return QueueDeclared(*declared, self._ignored_arguments(client))
+
+    def _ignored_arguments(self, client: Client) -> list[str]:
+        given = with_ignored_from({}, without_unlimited(self.arguments) or {})
+        if not given:
+            return []
+        rows = client.inspect("queues", vhost=client.address.vhost, name=self.name)
+        stored = with_canonical_rates(rows[0]["arguments"], "x-") if rows else given
+        wanted = displayable_table(with_canonical_rates(given, "x-"))
+        return [name for name, value in wanted.items() if not equivalent(stored.get(name), value)]
 
     def report(self, client: Client, answer: QueueDeclared) -> Report:
         shown = {"name": answer.name, "messages": answer.ready, "consumers": answer.consumers}
-        return Report(f"declared queue '{self.name}'", shown)
+        if not answer.ignored:
+            return Report(f"declared queue '{self.name}'", shown)
+        text = (
+            f"queue '{self.name}' already exists, and keeps its own value of "
+            f"{', '.join(answer.ignored)}: change that with `raftmq policy set`"
+        )
+        return Report(text, {**shown, "ignored": answer.ignored}, is_incomplete=True)
 
 
 class DeleteQueue(Action):

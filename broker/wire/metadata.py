@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from enum import IntFlag
 from typing import Any, Final
 
+from broker.wire.arguments import ApplyArguments as ApplyArguments
+from broker.wire.arguments import ArgumentsApply as ArgumentsApply
 from broker.wire.base import Answer, Arguments, ClientCommand, ClientOperation, Command, Operation
 
 # --- sessions -----------------------------------------------------------------------------
@@ -209,6 +211,7 @@ class ExchangeDeclare(ClientCommand, frozen=True, tag=50):
     internal: bool
     passive: bool
     arguments: Arguments | None
+    may_differ: bool = False  #: accept an existing exchange of this kind; needs `Release.V0_6`
 
 
 class DeleteExchange(ClientOperation, frozen=True, tag=11):
@@ -299,7 +302,7 @@ class DeclareQueue(ClientOperation, frozen=True, tag=12):
 
 
 class QueueDeclare(ClientCommand, frozen=True, tag=52):
-    """Declare a queue. Returns the `QueueRecord` of the new queue or an equivalent existing queue.
+    """Declare a queue. Returns the `QueueRecord` of the new or existing queue.
 
     If an earlier attempt returned a queue that no longer existed on its shard, `gone` is that
     queue's id. Once that queue is removed from the topology too, it is declared again.
@@ -312,6 +315,8 @@ class QueueDeclare(ClientCommand, frozen=True, tag=52):
     gone: int = 0
     #: the arguments set limits from `key_limits.py`, and all nodes support them
     has_limits: bool = False
+    #: accept an existing queue unless only one of the two is exclusive; needs `Release.V0_6`
+    may_differ: bool = False
 
 
 class DeleteQueue(ClientOperation, frozen=True, tag=13):
@@ -536,13 +541,13 @@ _SessionOperation = Hello | Goodbye | Describe | Inspect
 _ExchangeOperation = DeclareExchange | DeleteExchange | BindExchange | UnbindExchange
 _QueueOperation = DeclareQueue | DeleteQueue | BindQueue | UnbindQueue | PauseQueue
 _DeclareOperation = _ExchangeOperation | _QueueOperation
-_SettingsOperation = SetPolicy | DeletePolicy | ResumeDelivery
+_SettingsOperation = SetPolicy | DeletePolicy | ResumeDelivery | ApplyArguments
 MetadataOperation = _SessionOperation | _DeclareOperation | _SettingsOperation
 
 SessionCommand = SessionOpen | SessionResume | SessionDisconnect | SessionClose
 _ExchangeCommand = ExchangeDeclare | ExchangeDelete | ExchangeBind | ExchangeUnbind
 _QueueCommand = QueueDeclare | QueueRemove | QueuePause | Bind | Unbind
-TopologyCommand = _ExchangeCommand | _QueueCommand | PolicySet | PolicyDelete
+TopologyCommand = _ExchangeCommand | _QueueCommand | PolicySet | PolicyDelete | ArgumentsApply
 _ListCommand = ClusterFound | NodeAdd | NodePromote | NodeRemove | NodeSeen | ClusterSettle
 _RepairCommand = NodeReplace | NodeReturn | ReplicasSet | StandInsSet
 ClusterCommand = _ListCommand | _RepairCommand | NodeDrain | LeadersChoose | ZonesSet | CopiesSpread
@@ -557,5 +562,6 @@ METADATA_CHANGES: Final[Mapping[type[ClientOperation], type[TopologyCommand]]] =
     SetPolicy: PolicySet,
     DeletePolicy: PolicyDelete,
     PauseQueue: QueuePause,
+    ApplyArguments: ArgumentsApply,
 }
 """Maps each metadata operation to its command; see `base.convert_struct`."""

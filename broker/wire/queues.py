@@ -510,8 +510,15 @@ class QueueCreate(Command, frozen=True, tag=30):
     name: str = ""
 
 
+class BoundsChange(msgspec.Struct, frozen=True, array_like=True):
+    """A queue's `arguments.BOUNDS` before and after a `Configure`."""
+
+    before: Arguments
+    after: Arguments
+
+
 class Configure(Command, frozen=True, tag=36):
-    """Change a queue's settings after a policy was set or deleted.
+    """Change a queue's settings after a policy or an argument has changed.
 
     `topology` is the topology version that the settings come from. The command is ignored if the
     current settings are newer.
@@ -520,6 +527,8 @@ class Configure(Command, frozen=True, tag=36):
     queue: int
     settings: QueueSettings
     topology: int
+    #: ignore the command if this change is outdated or could drop messages; needs `Release.V0_6`
+    bounds: BoundsChange | None = None
 
 
 class Count(ClientCommand, frozen=True, tag=19):

@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Sequence
 from concurrent.futures import Future, wait
+from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -32,6 +33,7 @@ from broker.errors import (
 from broker.system.futures import call_in_thread
 from broker.system.native_threads import after_fork
 from broker.wire.deduplication import RELEASED_IDS, RELEASED_MAX, SECOND_ID, SECOND_WINDOW_MS
+from kombu_transport.channel import declare_exchange
 from kombu_transport.outbox.rows import BATCH_MAX, Declaration, Row, StoredMessage, Table, now_us
 from kombu_transport.runtime.locks import get_app_link
 
@@ -212,7 +214,10 @@ class Relay:
                 continue
             if each.method not in _DECLARING:
                 raise ValueError(f"unknown declaration {each.method!r}")
-            getattr(client, each.method)(*each.args, **options, timeout=deadline.checked())
+            declare = getattr(client, each.method)
+            if each.method == "declare_exchange":
+                declare = partial(declare_exchange, client)
+            declare(*each.args, **options, timeout=deadline.checked())
             if len(self._declared) >= REMEMBERED_MAX:
                 self._declared.clear()
             self._declared.add(key)

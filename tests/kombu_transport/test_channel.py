@@ -72,7 +72,7 @@ def test_channel_stays_usable_after_rejected_operation(
         with pytest.raises(amqp.NotFound):
             refused()
     with pytest.raises(amqp.PreconditionFailed):
-        channel.queue_declare(queue=queue.name, durable=not queue.durable, auto_delete=False)
+        channel.queue_declare(queue=queue.name, arguments={"x-max-length": -1})
     assert channel.connection is connection.connection
     publish(queue, "still here")
     assert queue.get().payload == "still here"
@@ -460,7 +460,7 @@ def test_declare_queues_declares_and_binds_in_bulk(connect: Callable[..., Connec
     channel = connection.default_channel
     assert [channel.queue_declare(queue.name, passive=True)[1] for queue in queues] == [1] * 40
     with pytest.raises(amqp.PreconditionFailed, match=f"{name}-3"):
-        declare_queues(connection, [*queues, Queue(queues[3].name, durable=False)])
+        declare_queues(connection, [*queues, Queue(queues[3].name, max_length=-1)])
     for queue in queues:
         channel.queue_delete(queue.name)
 

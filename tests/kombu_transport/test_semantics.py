@@ -267,14 +267,14 @@ def test_invalid_call_does_not_affect_later_calls(connection: Connection) -> Non
     assert channel.queue_declare(name, passive=True).queue == name
 
 
-def test_unknown_queue_argument_is_accepted_and_compared_on_redeclare(
+def test_unknown_queue_argument_is_accepted_and_may_differ_on_redeclare(
     connection: Connection,
 ) -> None:
     channel, name = connection.default_channel, name_of("kept")
     channel.queue_declare(name, arguments={"x-queue-type": "quorum", "x-mine": [1]}, exclusive=True)
-    with pytest.raises(amqp.PreconditionFailed, match="x-mine"):
-        channel.queue_declare(name, arguments={"x-queue-type": "quorum"}, exclusive=True)
-    channel.queue_declare(name, arguments={"x-queue-type": "quorum", "x-mine": [1]}, exclusive=True)
+    channel.queue_declare(name, arguments={"x-queue-type": "quorum"}, exclusive=True)
+    (row,) = connection.connection.broker.inspect("queues", name=name)
+    assert row["arguments"]["x-mine"] == [1]
 
 
 # --- duplicates and redelivery ------------------------------------------------------------

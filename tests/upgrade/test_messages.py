@@ -15,6 +15,7 @@ from broker.core.sessions.logins import no_role_message
 from broker.core.sessions.queries import FULL
 from broker.errors import AccessRefused
 from broker.services.history.workers import NAMELESS
+from broker.wire.arguments import ALREADY_EXISTS
 from broker.wire.failure_folding import OTHER_ERRORS, OTHER_MESSAGES
 from broker.wire.metadata import SAID_GOODBYE
 from broker.wire.pressure import MEMORY, Gauge
@@ -48,6 +49,8 @@ def test_phrases_that_releases_recognize_are_unchanged() -> None:
     assert (
         FULL == "too many queries are pending (questions_max, questions_bytes_max): try again later"
     )
+    # Clients accept a declaration that differs.
+    assert ALREADY_EXISTS == "already exists with"
     # The CLI suggests another URL.
     assert "may not use virtual host" in no_role_message("ann", "/")
     # The dashboard, which may have been loaded from another node, offers to force a retry.

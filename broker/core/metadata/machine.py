@@ -31,7 +31,7 @@ from broker.core.metadata.backups import Backups
 from broker.core.metadata.logouts import UserLogouts
 from broker.core.metadata.mutes import Mutes
 from broker.core.metadata.nodes import Members, MembersState
-from broker.core.metadata.records import QueueRecord, TopologyState
+from broker.core.metadata.records import OwnersState, QueueRecord, TopologyState
 from broker.core.metadata.sessions import Registry, SessionRecord
 from broker.core.metadata.topology import Topology
 from broker.core.metadata.users import Access, AccessState
@@ -42,13 +42,15 @@ from broker.errors import Code
 from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.access import LoginEnd
+from broker.wire.arguments import AppliedArguments
 from broker.wire.backups import BackupFinish, BackupRecord, BackupsUnwatch
 from broker.wire.base import Command
 from broker.wire.mutes import Mute, MuteSet
 
-type Declared = QueueRecord | Refusal | None
+type Declared = QueueRecord | AppliedArguments | Refusal | None
 
 _topology = msgspec.msgpack.Decoder(TopologyState)
+_owners = msgspec.msgpack.Decoder(list[OwnersState])
 _registry = msgspec.msgpack.Decoder(list[SessionRecord])
 _members = msgspec.msgpack.Decoder(MembersState)
 _access = msgspec.msgpack.Decoder(AccessState)
@@ -83,6 +85,7 @@ class MetadataMachine(Machine):
             c.ExchangeBind: topology.bind,
             c.Unbind: topology.unbind,
             c.ExchangeUnbind: topology.unbind,
+            c.ArgumentsApply: topology.apply_arguments,
             c.PolicySet: topology.set_policy,
             c.PolicyDelete: topology.delete_policy,
             c.QueuePause: topology.pause_queue,
@@ -212,6 +215,7 @@ class MetadataMachine(Machine):
     def save(self) -> dict[str, Any]:
         return {
             "topology": self.topology.state(),
+            "argument_owners": self.topology.owners_state(),
             "registry": self.registry.state(),
             "members": self.members.state(),
             "access": self.access.state(),
@@ -222,7 +226,7 @@ class MetadataMachine(Machine):
         }
 
     def load(self, saved: MachineState) -> None:
-        self.topology.load(_topology.decode(saved.topology))
+        self.topology.load(_topology.decode(saved.topology), _owners.decode(saved.argument_owners))
         self.registry.load(_registry.decode(saved.registry))
         self.members.load(_members.decode(saved.members))
         self.access.load(_access.decode(saved.access))

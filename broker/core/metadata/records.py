@@ -7,6 +7,9 @@ import msgspec
 from broker.wire.commands import Arguments
 from broker.wire.set_aside import PausedTask
 
+type Owners = dict[str, str]
+"""The application that last set each argument of a queue or exchange."""
+
 
 class ExchangeRecord(msgspec.Struct, frozen=True, array_like=True):
     """A declared exchange."""
@@ -52,6 +55,15 @@ class PolicyRecord(msgspec.Struct, frozen=True, array_like=True):
     apply_to: str  #: "queues", "exchanges" or "all"
     priority: int  #: the highest matching priority applies; ties are broken by name
     settings: dict[str, Any]  #: keyed by argument name without the `x-` prefix
+
+
+class OwnersState(msgspec.Struct, frozen=True, array_like=True):
+    """The checkpoint form of the `Owners` of a queue or exchange."""
+
+    vhost: str
+    name: str
+    is_exchange: bool
+    owners: Owners
 
 
 class TopologyState(msgspec.Struct, frozen=True, array_like=True):

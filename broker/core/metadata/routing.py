@@ -16,7 +16,7 @@ import msgspec
 
 from broker.core.metadata.headers import Condition, condition_of
 from broker.core.metadata.policies import Policies, alternate_under, settings_under
-from broker.core.metadata.records import ExchangeRecord, PolicyRecord, QueueRecord
+from broker.core.metadata.records import ExchangeRecord, Owners, PolicyRecord, QueueRecord
 from broker.core.metadata.topics import Words, matches, words_of
 from broker.wire.commands import Arguments
 from broker.wire.queues import LOST_TASKS, UNROUTABLE_TASKS
@@ -70,6 +70,7 @@ class Exchange:
     conditions: dict[tuple[str, Destination, bytes], Condition] = field(default_factory=dict)
     """The condition of each binding of a headers exchange."""
     routes: dict[str, Route] = field(default_factory=dict)
+    owners: Owners = field(default_factory=dict)
 
     def bind(self, key: str, destination: Destination, arguments: Arguments | None) -> bool:
         """Add a binding and return whether it is new. Its arguments must be valid."""
@@ -254,6 +255,14 @@ class VirtualHost:
         record = self.queues.get(name)
         return () if record is None else ((record.shard, record.id),)
 
+    def replace_exchange(self, record: ExchangeRecord) -> None:
+        """Give an exchange another kind or other arguments, and keep its bindings."""
+        old = self.exchanges[record.name]
+        new = self.exchanges[record.name] = Exchange(record, owners=old.owners)
+        for key, destination, arguments in old.all_bindings():
+            new.bind(key, destination, arguments)
+        self.alternates.pop(record.name, None)
+
     # --- bindings -------------------------------------------------------------------------
 
     def bind(self, source: str, target: Destination, key: str, arguments: Arguments | None) -> bool:
@@ -318,7 +327,8 @@ class VirtualHost:
         has_limits: bool,
     ) -> EffectiveSettings:
         """Return a queue's effective settings, from its arguments, its policy and any pauses."""
-        governed = self.governed.get(record.name)
+        is_current = self.queues.get(record.name) is record  # a copy may have other arguments
+        governed = self.governed.get(record.name) if is_current else None
         if governed is None:
             policy = self.policies.of_queue(record.name)
             name = "" if policy is None else policy.name
@@ -332,7 +342,8 @@ class VirtualHost:
             if not record.owner and (rules := rules_of(record.vhost)):
                 settings = msgspec.structs.replace(settings, tasks=rules)
             governed = EffectiveSettings(name, settings)
-            self.governed[record.name] = governed
+            if is_current:
+                self.governed[record.name] = governed
         return governed
 
     def alternate(self, record: ExchangeRecord) -> str | None:

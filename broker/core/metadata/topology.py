@@ -12,12 +12,22 @@ A queue's name is resolved once; after that, the queue is identified by its ID.
 
 from collections.abc import Iterator
 
+import msgspec
+
 from broker.core.metadata import headers as metadata_headers
 from broker.core.metadata import routing
+from broker.core.metadata.arguments import (
+    DEFAULT_KIND,
+    ArgumentsChange,
+    exchange_change,
+    queue_change,
+)
 from broker.core.metadata.policies import ALTERNATE, alternate_fault, policy_fault
 from broker.core.metadata.records import (
     BindingState,
     ExchangeRecord,
+    Owners,
+    OwnersState,
     PolicyRecord,
     QueueRecord,
     TopologyState,
@@ -28,7 +38,9 @@ from broker.core.shard.contract import Context, Refusal
 from broker.errors import Code
 from broker.wire import commands as c
 from broker.wire.access import ALL_VHOSTS
+from broker.wire.arguments import ALREADY_EXISTS, EXCHANGE_TYPE, AppliedArguments
 from broker.wire.base import convert_struct, equivalent
+from broker.wire.key_limits import extract_limits
 from broker.wire.set_aside import EVERY_TASK, PausedTask
 from broker.wire.settings import NAME_SHOWN, settings_of
 
@@ -44,7 +56,7 @@ class Topology:
 
     def __init__(self, context: Context) -> None:
         self.version = 0
-        self.policies_index = 0  #: log index of the last policy change, or 0
+        self.policies_index = 0  #: log index of the last change to queues' settings, or 0
         #: a queue or policy has used concurrency or rate limits at some point
         self.has_limits = False
         self.task_pauses = TaskPauses()
@@ -53,6 +65,7 @@ class Topology:
         self._vhosts: dict[str, routing.VirtualHost] = {}
         self._queues: dict[int, QueueRecord] = {}
         self._owned: dict[int, dict[int, None]] = {}  # session -> its exclusive queues
+        self._argument_owners: dict[int, Owners] = {}  # by queue
         self._paused: set[int] | None = None  # see `TopologyState.paused`
         self._binding_count = 0
 
@@ -193,9 +206,8 @@ class Topology:
         if refusal := self._too_long("exchange name", name):
             return refusal
         arguments = command.arguments or {}
-        if ALTERNATE in arguments and (fault := alternate_fault(arguments[ALTERNATE])):
-            text = f"exchange '{name}': argument '{ALTERNATE}' {fault}"
-            return Refusal(Code.PRECONDITION_FAILED, text)
+        if refusal := _invalid_alternate(command):
+            return refusal
         count = sum(each.declared for each in self._vhosts.values())
         if count >= self._context.limits.exchanges_max:
             return _exhausted("exchanges", self._context.limits.exchanges_max)
@@ -270,6 +282,7 @@ class Topology:
         vhost = self._vhosts[record.vhost]
         del self._queues[queue], vhost.queues[record.name]
         vhost.governed.pop(record.name, None)
+        self._argument_owners.pop(queue, None)
         if self.is_paused(record):
             self._set_paused(record, paused=False)
         if record.owner:
@@ -280,6 +293,48 @@ class Topology:
         self._drop_bindings(record.vhost, vhost.remove((record.shard, queue)))
         self.version += 1
         return record
+
+    # --- arguments ------------------------------------------------------------------------
+
+    def arguments_change(self, vhost: str, command: c.ArgumentsApply) -> ArgumentsChange | Refusal:
+        """Return what `apply_arguments` would change."""
+        if command.is_exchange:
+            exchange = self._exchange(vhost, command.name)
+            if exchange is None:
+                return _no_exchange(vhost, command.name)
+            return exchange_change(exchange, command)
+        record = self.queue_named(vhost, command.name)
+        if record is None:
+            return _no_queue(vhost, command.name)
+        owners = self._argument_owners.get(record.id, {})
+        return _locked(record, command.session) or queue_change(record, owners, command)
+
+    def apply_arguments(self, vhost: str, command: c.ArgumentsApply) -> AppliedArguments | Refusal:
+        """Set an application's arguments on a queue or exchange."""
+        change = self.arguments_change(vhost, command)
+        if isinstance(change, Refusal):
+            return change
+        host, name, arguments = self._vhosts[vhost], command.name, change.arguments or None
+        self._set_owners(OwnersState(vhost, name, command.is_exchange, change.owners))
+        if change.has_new_values and command.is_exchange:
+            kind = change.reply.after.get(EXCHANGE_TYPE, DEFAULT_KIND)
+            record = host.exchanges[name].record
+            host.replace_exchange(msgspec.structs.replace(record, kind=kind, arguments=arguments))
+            self.version += 1
+        elif change.has_new_values:
+            self._add_queue(msgspec.structs.replace(host.queues[name], arguments=arguments))
+            host.governed.pop(name, None)
+            if extract_limits(command.arguments, "x-"):
+                self.enable_limits()
+            self._policies_changed()
+        return change.reply
+
+    def _set_owners(self, state: OwnersState) -> None:
+        vhost = self._vhosts[state.vhost]
+        if state.is_exchange:
+            vhost.exchanges[state.name].owners = state.owners
+        else:
+            self._argument_owners[vhost.queues[state.name].id] = state.owners
 
     # --- bindings -------------------------------------------------------------------------
 
@@ -411,9 +466,23 @@ class Topology:
             paused_tasks=[*self.task_pauses, *filter(None, [self.restore_pause])],
         )
 
-    def load(self, state: TopologyState) -> None:
+    def owners_state(self) -> list[OwnersState]:
+        """Return the owners of arguments, which older checkpoint formats lack."""
+        queues = [
+            OwnersState(record.vhost, record.name, False, owners)
+            for record in self._queues.values()
+            if (owners := self._argument_owners.get(record.id))
+        ]
+        return queues + [
+            OwnersState(vhost, name, True, exchange.owners)
+            for vhost in sorted(self._vhosts)
+            for name, exchange in self._vhosts[vhost].exchanges.items()
+            if exchange.owners
+        ]
+
+    def load(self, state: TopologyState, owners: list[OwnersState]) -> None:
         """Restore the topology from a checkpoint."""
-        for each in (self._vhosts, self._queues, self._owned):
+        for each in (self._vhosts, self._queues, self._owned, self._argument_owners):
             each.clear()
         self._binding_count = 0
         for exchange in state.exchanges:
@@ -428,6 +497,8 @@ class Topology:
             vhost = self._vhost(binding.vhost)
             vhost.bind(binding.exchange, target, binding.routing_key, binding.arguments)
             self._binding_count += 1
+        for owned in owners:
+            self._set_owners(owned)
         for policy in state.policies:
             self._vhost(policy.vhost).put_policy(policy)
         self._paused = None if state.paused is None else set()
@@ -488,10 +559,16 @@ class Topology:
         if command.passive:
             return record
         for flag, field_name in _FLAG_NAMES:
-            if (record.flags ^ command.flags) & flag:
+            must_match = flag is c.QueueFlag.EXCLUSIVE or not command.may_differ
+            if must_match and (record.flags ^ command.flags) & flag:
                 has, wants = bool(record.flags & flag), bool(command.flags & flag)
                 return _inequivalent("queue", record.name, field_name, has, wants)
-        return _other_arguments("queue", record, command) or record
+        difference = _other_arguments("queue", record, command)
+        if difference is None or not command.may_differ:
+            return difference or record
+        if isinstance(fault := settings_of(command.arguments), str):
+            return Refusal(Code.PRECONDITION_FAILED, f"queue '{record.name}': {fault}")
+        return record
 
     def _binding_endpoints(
         self, vhost: str, command: c.Bind | c.Unbind | c.ExchangeBind | c.ExchangeUnbind
@@ -545,7 +622,9 @@ _FLAG_NAMES = (
 
 
 def _difference(record: ExchangeRecord, command: c.ExchangeDeclare) -> Refusal | None:
-    """Return a rejection if a redeclaration differs from the existing exchange, otherwise None."""
+    """Return a rejection if a redeclaration conflicts with an existing exchange, otherwise None."""
+    if command.may_differ and command.kind == record.kind:
+        return _invalid_alternate(command)
     for name, has, wants in (
         ("kind", record.kind, command.kind),
         ("durable", record.durable, command.durable),
@@ -557,10 +636,18 @@ def _difference(record: ExchangeRecord, command: c.ExchangeDeclare) -> Refusal |
     return _other_arguments("exchange", record, command)
 
 
+def _invalid_alternate(command: c.ExchangeDeclare) -> Refusal | None:
+    arguments = command.arguments or {}
+    if ALTERNATE in arguments and (fault := alternate_fault(arguments[ALTERNATE])):
+        text = f"exchange '{command.name}': argument '{ALTERNATE}' {fault}"
+        return Refusal(Code.PRECONDITION_FAILED, text)
+    return None
+
+
 def _inequivalent(
     what: str, name: str, field_name: str, has: str | bool, wants: str | bool
 ) -> Refusal:
-    text = f"{what} '{name}' already exists with {field_name}={has}, but {wants} was requested"
+    text = f"{what} '{name}' {ALREADY_EXISTS} {field_name}={has}, but {wants} was requested"
     return Refusal(Code.PRECONDITION_FAILED, text)
 
 
@@ -574,7 +661,7 @@ def _other_arguments(
         return None
     text = (
         f"{what} '{record.name}' "
-        f"already exists with a different value for argument '{other[0][:NAME_SHOWN]}'"
+        f"{ALREADY_EXISTS} a different value for argument '{other[0][:NAME_SHOWN]}'"
     )
     return Refusal(Code.PRECONDITION_FAILED, text)
 
@@ -600,4 +687,5 @@ def _no_exchange(vhost: str, name: str) -> Refusal:
 
 
 def _exhausted(what: str, limit: int) -> Refusal:
-    return Refusal(Code.RESOURCE_EXHAUSTED, f"the cluster has reached its limit of {limit} {what}")
+    text = f"the cluster has reached its limit of {limit} {what} ({what}_max)"
+    return Refusal(Code.RESOURCE_EXHAUSTED, text)

@@ -59,7 +59,7 @@ class Clients:
         self.handshake = Handshakes(cluster, sessions, self.reads, auth, self.audit, access)
         self.status = StatusReporter(cluster, sessions, used, self.handshake)
         self.inspector = Inspector(cluster, sessions, self.status, access)
-        router = Router(cluster, access, used)
+        router = Router(cluster, access, sessions, used)
         self.operations = Operations(
             cluster, sessions, router, self.inspector, self.questions, self.reads, used, access
         )

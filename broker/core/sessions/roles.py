@@ -38,6 +38,7 @@ MINIMUM_ROLE: Final[Mapping[type, Role]] = {
     p.UnbindExchange: Role.APP,
     p.DeclareQueue: Role.APP,
     p.DeleteQueue: Role.APP,
+    p.ApplyArguments: Role.APP,  # which could also delete the queue and declare it again
     p.BindQueue: Role.APP,
     p.UnbindQueue: Role.APP,
     # Session management.

@@ -222,6 +222,7 @@ class MachineState(msgspec.Struct, frozen=True, array_like=True):
     backups: msgspec.Raw = _NOTHING
     steps: list[tuple[int, list[bytes]]] = []  #: the first field of format 7
     logouts: msgspec.Raw = _NOTHING  #: the first field of format 8
+    argument_owners: msgspec.Raw = _NOTHING
 
 
 class Machine(Protocol):

@@ -19,6 +19,7 @@ from broker.core.shard.contract import (
 from broker.core.shard.machine import MISROUTED
 from broker.core.shard.sessions import CachedResponse as Remembered
 from broker.errors import Code
+from broker.services.queues.bounds import is_safe_change
 from broker.services.queues.consumers import Subscription, delivery_count_of
 from broker.services.queues.fairness.commands import TOO_MANY_KEYS, KeyCommands, can_track_key
 from broker.services.queues.fairness.keyed_queue import KeyedQueue
@@ -35,6 +36,7 @@ from broker.services.queues.unique.unique_queue import UniqueQueue
 from broker.services.queues.waiting import FETCHER_ID, PRIORITY_MASK, SINCE_SHIFT, WORKER_ID
 from broker.wire import commands as c
 from broker.wire import effects as fx
+from broker.wire.arguments import with_bounds
 from broker.wire.base import Command
 from broker.wire.pressure import QUEUE
 from broker.wire.pressure import REMOVED as REMOVED_TASKS
@@ -286,13 +288,21 @@ class QueueMachine(Machine):
             state.as_keyed_queue(queue)
 
     def _configure(self, command: c.Configure) -> None:
-        """Change a queue's settings, unless its current settings are at least as recent."""
+        """Change a queue's settings, unless they are more recent or the change must wait."""
         queue = self._state.queues.get(command.queue)
-        if queue is not None and command.topology > queue.settings_index:
-            if command.settings.limits is not None:
-                queue = self._state.as_keyed_queue(queue)
-            queue.configure(command.settings, command.topology)
-            queue.deliver()
+        if queue is None or command.topology < queue.settings_index:
+            return
+        bounds = command.bounds
+        if bounds is not None and not is_safe_change(queue, bounds, command.settings):
+            return
+        if bounds is not None and bounds.after != bounds.before:
+            queue.arguments = with_bounds(queue.arguments, bounds.after)
+        elif command.topology == queue.settings_index:
+            return
+        if command.settings.limits is not None:
+            queue = self._state.as_keyed_queue(queue)
+        queue.configure(command.settings, command.topology)
+        queue.deliver()
 
     def _retire(self, command: c.Retire) -> None:
         """Make an unused queue unavailable, as the first step in deleting it."""

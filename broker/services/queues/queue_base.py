@@ -35,7 +35,7 @@ class QueueBase(WaitingMessages):
 
     id: int
     flags: int
-    arguments: Arguments | None
+    arguments: Arguments | None  #: as at its creation, but with the bounds that are in effect
     settings: QueueSettings
     context: Context  #: this and the next four fields are shared with the state machine
     transfers: PendingTransfers

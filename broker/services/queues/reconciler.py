@@ -4,8 +4,8 @@ A node propagates each metadata change immediately. Because such a command can b
 failover, the node also compares its state machines with the topology once per second.
 
 **Settings** are derived from a queue's arguments and from policies. They carry the index of the
-entry that last changed a policy, so a leader with a stale replica of the metadata shard cannot
-overwrite newer settings.
+entry that last changed either, so a leader with a stale replica of the metadata shard cannot
+overwrite newer settings. An argument that could drop messages waits; see `bounds.py`.
 
 **Unused queues** are auto-delete queues that have lost their last consumer, and queues that have
 been idle for too long. They are removed in two steps:
@@ -21,6 +21,8 @@ to exist.
 from collections.abc import Iterator
 from typing import Final
 
+from msgspec.structs import replace
+
 from broker.core.cluster.cluster import Cluster
 from broker.core.metadata.records import QueueRecord
 from broker.core.sessions.sessions import LocalSessions
@@ -28,12 +30,16 @@ from broker.core.sessions.steps import StepRunner
 from broker.core.shard.memory import MemoryShard
 from broker.core.shard.shard import Shard
 from broker.protocol import MEMORY_SHARD
+from broker.services.queues.bounds import safe_bounds, with_bounds_in_effect
 from broker.services.queues.machine import QueueMachine
 from broker.services.queues.places import QueueLocator
 from broker.wire import commands as c
+from broker.wire.arguments import bounds_of, with_bounds
 from broker.wire.base import convert_struct
 from broker.wire.commands import encode, index_of
+from broker.wire.features import Release
 from broker.wire.plans import TOPOLOGY
+from broker.wire.settings import NUMBER_MAX, QueueSettings
 
 QUEUES_PER_STEP: Final = 500
 """Number of queues after which the periodic check continues with the next shard in a later step."""
@@ -113,7 +119,9 @@ class QueueReconciler:
             if record.shard == shard.number and not queues.has_queue(record.id):
                 self.create(record)
             elif record.shard == shard.number and record.name in _SPECIAL_QUEUES:
-                self._update_defaults(shard, record)
+                # An earlier release gave it other settings. No policy has changed, so date the
+                # settings by the last entry that they reflect.
+                self._configure(shard, record, newest)
         self.configure(shard)
         self._unused.update(queues.unused_queues())
 
@@ -154,26 +162,45 @@ class QueueReconciler:
         """
         topology, newest = self._topology, self._topology.policies_index
         if not newest:
-            return  # no policy has ever existed, so no settings have changed
-        queues = shard.machine[QueueMachine].view
+            return  # no settings have ever changed
         for record in topology.queues():
-            if record.shard != shard.number or self._places.led_shard_of(record) is not shard:
-                continue
-            settings, index = (
-                queues.settings(record.id) if queues.has_queue(record.id) else (None, 0)
-            )
-            if index < newest and settings != (
-                wanted := topology.effective_settings(record).settings
-            ):
-                shard.submit(c.Configure(record.id, wanted, newest))
+            if record.shard == shard.number and self._places.led_shard_of(record) is shard:
+                self._configure(shard, record, newest)
 
-    def _update_defaults(self, shard: Shard | MemoryShard, record: QueueRecord) -> None:
-        """Correct one of the `_SPECIAL_QUEUES`, to which an earlier release gave other settings."""
-        settings, index = shard.machine[QueueMachine].view.settings(record.id)
-        wanted = self._topology.effective_settings(record).settings
-        # No policy has changed, so date the settings by the last entry that they reflect.
-        if settings != wanted and index < self._cluster.shard_zero.applied:
-            shard.submit(c.Configure(record.id, wanted, self._cluster.shard_zero.applied))
+    def configure_queue(self, record: QueueRecord) -> None:
+        """Update the settings of one queue, if this node leads its shard."""
+        if (shard := self._places.led_shard_of(record)) is not None:
+            self._configure(shard, record, self._topology.policies_index)
+
+    def _configure(self, shard: Shard | MemoryShard, record: QueueRecord, newest: int) -> None:
+        """Give a queue the settings as of entry `newest`, apart from bounds that must wait."""
+        queue = shard.machine[QueueMachine].view.queue(record.id)
+        settings, index = (None, 0) if queue is None else (queue.settings, queue.settings_index)
+        current = record if queue is None else with_bounds_in_effect(record, queue)
+        if index < newest and settings != (wanted := self._settings(current, record)):
+            bounds = bounds_of(current.arguments)
+            change = None if self._cluster.lacks(Release.V0_6) else c.BoundsChange(bounds, bounds)
+            shard.submit(c.Configure(record.id, wanted, newest, change))
+        if queue is None or current is record or index > newest:
+            return
+        # The bounds get a command of their own, because the shard may find that they must wait.
+        final = self._topology.effective_settings(record).settings
+        before = bounds_of(queue.arguments)
+        after = safe_bounds(queue, bounds_of(record.arguments), final)
+        if after != before:
+            following = replace(record, arguments=with_bounds(record.arguments, after))
+            wanted = self._settings(following, record)
+            shard.submit(c.Configure(record.id, wanted, newest, c.BoundsChange(before, after)))
+
+    def _settings(self, record: QueueRecord, final: QueueRecord) -> QueueSettings:
+        """Return the settings of a queue that may be waiting for the bounds of `final`."""
+        settings = self._topology.effective_settings(record).settings
+        if record is final or settings.bytes_max is not None:
+            return settings
+        if self._topology.effective_settings(final).settings.bytes_max is None:
+            return settings
+        # A queue tracks sizes only under a byte limit, and needs them to find out when it fits.
+        return replace(settings, bytes_max=NUMBER_MAX)
 
     # --- unused queues --------------------------------------------------------------------
 

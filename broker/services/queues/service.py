@@ -11,6 +11,7 @@ from broker.core.sessions.service import Host, Service
 from broker.core.shard.applied_entry import AppliedEntry
 from broker.core.shard.shard import Shard
 from broker.protocol import MEMORY_SHARD
+from broker.services.queues.bounds import with_bounds_in_effect
 from broker.services.queues.fairness.keyed_queue import KeyedQueue
 from broker.services.queues.fairness.routes import KeyPlanner
 from broker.services.queues.fairness.views import largest_keys
@@ -319,6 +320,10 @@ class QueueService(Service):
                     self._unresponsive.release_name(command)
             elif isinstance(command, c.PolicySet | c.PolicyDelete | c.QueuePause | c.TaskPause):
                 queues.configure_all()
+            elif isinstance(command, c.ArgumentsApply) and not command.is_exchange:
+                caller = self._registry.get(command.session)
+                if caller and (record := cluster.topology.queue_named(caller.vhost, command.name)):
+                    queues.configure_queue(record)
 
     def metadata_restored(self) -> None:
         self.queues.reconcile_all()
@@ -379,7 +384,10 @@ class QueueService(Service):
                 continue
             is_led = self._places.led_shard_of(record) is not None
             if is_led or not led_only:
-                governed = topology.effective_settings(record)
+                shard = self._cluster.shards.get(record.shard)
+                queue = None if shard is None else shard.machine[QueueMachine].view.queue(record.id)
+                current = record if queue is None else with_bounds_in_effect(record, queue)
+                governed = topology.effective_settings(current)
                 yield CountedQueue(record, governed, self._counts(record), is_led)
 
     def capture_status(self) -> Callable[[], dict[str, Any]]:

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client
-from broker.errors import PreconditionFailed
 from tests.support.cluster import ROOT, Cluster
 from tests.support.commands import raftmq
 
@@ -84,8 +83,18 @@ def test_ignored_queue_arguments_may_differ_between_import_and_application(calm_
         for each in client.inspect("queues", vhost="types"):
             client.declare_queue(each["name"])
             client.declare_queue(each["name"], arguments={"x-queue-type": "quorum"})
-        with pytest.raises(PreconditionFailed, match="x-max-length"):
-            client.declare_queue("new", arguments={"x-max-length": 1})
+
+
+def test_queue_create_reports_arguments_that_an_existing_queue_lacks(calm_cluster, tmp_path):
+    url = calm_cluster.url.removesuffix("/") + "again"
+
+    def create(*arguments):
+        words = [word for each in arguments for word in ("--argument", each)]
+        return raftmq("queue", "create", "q", *words, cwd=tmp_path, RAFTMQ_URL=url)
+
+    assert [create("x-rate=0.5/s").returncode for _ in range(2)] == [0, 0]
+    other = create("x-rate=0.5/s", "x-max-length=1")
+    assert other.returncode == 1 and "its own value of x-max-length:" in other.stdout
 
 
 def test_dry_run_rejects_the_same_policies_as_the_import(calm_cluster, tmp_path):

@@ -394,6 +394,15 @@ def test_deleted_queue_and_exchange_are_declared_again(orm, shop, client):
         delete(name)
 
 
+def test_row_with_an_outdated_declaration_is_sent(orm, shop, client):
+    name = f"{shop.queue}-changed"
+    client.declare_exchange(name, "topic")
+    client.declare_queue(name, arguments={"x-max-length": 9})
+    with orm.transaction():
+        shop.echo.apply_async([1], queue=Queue(name, Exchange(name), name, max_length=5))
+    assert (rows(), shop.received(name)) == ([], [1])
+
+
 def test_migration_matches_model_and_sqlalchemy_table():
     def describe(inspector):
         columns = inspector.get_columns(TABLE_NAME)

@@ -131,9 +131,7 @@ def test_oversized_chain_step_calls_errback(call, tmp_path):
 
 def test_follow_up_for_unusable_queue_fails_task(call, client):
     client.declare_queue("private", exclusive=True)
-    client.declare_queue("different", arguments={"x-max-length": 1})
     assert_fails(call("forward", "private").delay(), "RESOURCE_LOCKED")
-    assert_fails(call("forward", "different").delay(), "PRECONDITION_FAILED")
     assert_fails(call("forward", "missing").delay(no_declare=True), "no queue matches")
 
 

@@ -60,7 +60,7 @@ def test_rabbitmq_style_unlimited_arguments_equal_no_arguments(cluster: Declarin
     assert cluster.declare("new", arguments=unlimited) == ["new", 0, 0]
     for same in (unlimited, None, {}):
         assert cluster.declare("new", arguments=same) == ["new", 0, 0]
-    assert cluster.declare("new", arguments={"x-delivery-limit": 3}) == Code.PRECONDITION_FAILED
+    assert cluster.declare("new", arguments={"x-delivery-limit": -2}) == Code.PRECONDITION_FAILED
 
 
 def test_passive_declaration_writes_no_entry(cluster: DeclaringCluster) -> None:

@@ -75,6 +75,21 @@ def test_role_is_checked_for_each_operation(party) -> None:
         assert "user 'shop' has app" in said.text
 
 
+def test_arguments_change_only_with_the_app_role_in_the_queues_virtual_host(party) -> None:
+    def change(identity, seq):
+        return party.ask(identity, p.ApplyArguments(seq, "pay", "shop", {"x-max-length": 1}))
+
+    grants = {"shop": Role.MONITOR, "mail": Role.APP}
+    party.ask(b"admin", SetUser(2, "mail", SHOP, grants=grants, new=True))
+    party.login(b"app", "shop", b"of the shop", "shop")
+    party.login(b"monitor", "mail", b"of the shop", "shop")
+    party.login(b"stranger", "mail", b"of the shop", "mail")
+    party.ask(b"app", p.DeclareQueue(1, "pay"))
+    assert change(b"monitor", 1).code == Code.ACCESS_REFUSED
+    assert change(b"stranger", 1).code == Code.NOT_FOUND
+    assert change(b"app", 2).value[:2] == [{}, {"x-max-length": 1}]
+
+
 def test_operator_can_end_sessions_only_in_granted_virtual_hosts(party) -> None:
     """This includes sessions just opened at another node and not yet replicated here."""
     party.ask(b"admin", SetUser(2, "operator", SHOP, grants={"shop": Role.OPERATOR}, new=True))

@@ -350,7 +350,7 @@ def test_pause_survives_checkpoint_but_not_queue_deletion(asked: ClusterClient) 
     topology = asked.three_nodes.engines[NODES[0]]._cluster.topology
     state = topology.state()
     assert len(state.paused) == 1
-    topology.load(state)
+    topology.load(state, [])
     assert asked.show("b")["settings"] == {"paused": True}
     assert topology.state() == state
     assert asked.ask(p.PauseQueue, "c")[0] == Code.NOT_FOUND

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from msgspec.structs import replace
 
 from broker.core.shard.limits import Limits
 from broker.core.shard.machine import ShardMachine
@@ -58,6 +59,7 @@ class StatesAgainstModel(RuleBasedStateMachine):
         self.machines = [machine(), machine()]
         self.model = Model(dict(zip(QUEUES, SETTINGS, strict=True)))
         self.index = self.seq = self.consumer = self.now = self.version = 0
+        self.bounds: dict[int, dict[str, int]] = {}
         self.enter()
         for queue, each in self.model.settings.items():
             self.model.touched[queue] = self.now
@@ -387,6 +389,30 @@ class StatesAgainstModel(RuleBasedStateMachine):
         model.deliver(queue)
         self.do(c.Configure(queue, to, self.version))
         assert self.apply_void(queue)
+
+    @rule(queue=queues, length=st.sampled_from([None, 0, 1, 2, 5]), is_outdated=st.booleans())
+    def change_length_argument(self, queue: int, length: int | None, is_outdated: bool) -> None:
+        """Unlike a policy, an argument lowers the limit only if all messages fit."""
+        self.enter()
+        model, old = self.model, self.model.settings[queue]
+        self.version += 1
+        before = self.bounds.get(queue, {})
+        after = {} if length is None else {"x-max-length": length}
+        if after == before:
+            return self.do(c.Tick())
+        to = replace(old, length_max=length)
+        states = (State.READY, State.SCHEDULED, State.CHECKED_OUT)
+        count = sum(len(model.of(queue, state)) for state in states)
+        is_lower = length is not None and (old.length_max is None or length < old.length_max)
+        if is_outdated:
+            before = {"x-max-length": 99}
+        elif not (is_lower and count > length):
+            model.settings[queue], self.bounds[queue] = to, after
+            model.told.discard(queue)
+            model.deliver(queue)
+        self.do(c.Configure(queue, to, self.version, c.BoundsChange(before, after)))
+        assert self.machines[0][QueueMachine].view.settings(queue)[0] == model.settings[queue]
+        return None
 
     def apply_void(self, queue: int) -> bool:
         """Check that settings with a stale version are ignored."""
