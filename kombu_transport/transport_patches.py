@@ -9,6 +9,12 @@ from kombu import Queue
 from kombu_transport.channel import Channel
 from kombu_transport.patching import Patch
 from kombu_transport.publishing.celery_wrappers import preserving_retry_headers
+from kombu_transport.publishing.pools import (
+    acquiring_connection,
+    acquiring_producer,
+    noting_holder,
+    sending_control_messages,
+)
 from kombu_transport.publishing.quorum_queues import without_quorum_queues
 from kombu_transport.publishing.task_call import current_call
 from kombu_transport.runtime.which_broker import has_raftmq_transport
@@ -72,6 +78,26 @@ POOL_PATCHES: Final = (
         "kombu.connection:Connection.__eqhash__",
         keying_on_all_settings,
         "Kombu shares a pool between connections that differ in TLS or in any URL but the first.",
+    ),
+    Patch(
+        "kombu.connection:ConnectionPool.prepare",
+        noting_holder,
+        "Kombu does not record which thread holds a connection.",
+    ),
+    Patch(
+        "kombu.connection:ConnectionPool.acquire",
+        acquiring_connection,
+        "Threads that hold all connections would wait for each other to release one.",
+    ),
+    Patch(
+        "kombu.pools:ProducerPool.acquire",
+        acquiring_producer,
+        "Threads that hold all producers would wait for each other to release one.",
+    ),
+    Patch(
+        "kombu.pidbox:Mailbox.producer_or_acquire",
+        sending_control_messages,
+        "A control command or its reply would fail or hang while the pool is exhausted.",
     ),
 )
 """Installed when the transport is imported, because Kombu chooses a pool before it creates one."""
