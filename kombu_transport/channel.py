@@ -41,7 +41,7 @@ from kombu_transport.publishing.missing_queues import MissingQueues, needs_queue
 from kombu_transport.publishing.removals import report_revocation, reporting_purge
 from kombu_transport.publishing.revocation import is_control, revoked_tasks
 from kombu_transport.publishing.stream import BLOCK, PublishPipeline
-from kombu_transport.publishing.task_call import SentMessage, TaskCall, current_call
+from kombu_transport.publishing.task_call import Encoded, SentMessage, TaskCall, current_call
 from kombu_transport.reconnection import Reconnection, waiting_until_stopping
 from kombu_transport.runtime.progress import confirm_progress
 
@@ -150,7 +150,7 @@ class Channel(StdChannel):
 
     def basic_publish(
         self,
-        message: Content | str | bytes,
+        message: Content | Encoded | str | bytes,
         exchange: str = "",
         routing_key: str = "",
         mandatory: bool = False,
@@ -177,6 +177,10 @@ class Channel(StdChannel):
         priority, options, payload = encode_message(message, connection.eta_lead_ms)
         is_task, call = needs_queue(exchange, options), current_call()
         try:
+            if call is not None and call.held is not None:
+                sent = SentMessage(message, exchange, routing_key or "")
+                if call.held.add(connection, call, sent, (priority, options, payload), mandatory):
+                    return
             if not (mandatory or connection._awaits_confirm(exchange, routing_key or "")):
                 connection.publish_async(
                     payload, exchange, routing_key or "", priority, options, mandatory=is_task
@@ -269,7 +273,11 @@ class Channel(StdChannel):
             report_revocation(self._broker, revoked.removed)
 
     def _handle_return(
-        self, error: RaftMQError, exchange: str, routing_key: str, message: Content | str | bytes
+        self,
+        error: RaftMQError,
+        exchange: str,
+        routing_key: str,
+        message: Content | Encoded | str | bytes,
     ) -> None:
         callbacks = self.events["basic_return"]
         returned = translate_error(error)

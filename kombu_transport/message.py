@@ -36,6 +36,7 @@ from kombu_transport.publishing.hidden_arguments import CHORD_UNLOCK, without_ch
 from kombu_transport.publishing.revocation import mark_revoked_in_worker
 from kombu_transport.publishing.scope_header import with_scope
 from kombu_transport.publishing.sending import SENDING
+from kombu_transport.publishing.task_call import Encoded
 from kombu_transport.runtime.run_states import Event, RunState
 
 logger = logging.getLogger(__name__)
@@ -252,7 +253,7 @@ def _encode(body: str, properties: dict[str, Any]) -> bytes:
 
 
 def encode_message(
-    message: Content | str | bytes, eta_lead_ms: int = 0
+    message: Content | Encoded | str | bytes, eta_lead_ms: int = 0
 ) -> tuple[int, dict[str, Any] | None, bytes]:
     """Return the priority, options and payload for publishing a message or a bare body.
 
@@ -260,6 +261,8 @@ def encode_message(
     is invalid, and `Unsendable` if the headers or properties cannot be serialized.
     """
     if not isinstance(message, Content):
+        if isinstance(message, Encoded):
+            return message.priority, message.options, message.payload
         message = to_content(message, None, None, None, None, None)
     properties = message.properties
     headers = with_scope(with_key(properties, message.headers))

@@ -28,6 +28,7 @@ from broker.protocol import Content
 from broker.wire.plain_values import plain
 from kombu_transport.channel import Channel
 from kombu_transport.message import Message
+from kombu_transport.publishing.task_call import Encoded
 
 API: Final = "opentelemetry.trace"
 
@@ -110,13 +111,14 @@ def _traced_channel_class() -> type[Channel]:
 
         def basic_publish(
             self,
-            message: Content | str | bytes,
+            message: Content | Encoded | str | bytes,
             exchange: str = "",
             routing_key: str = "",
             *args: Any,
             **options: Any,
         ) -> None:
-            if is_internal_exchange(exchange) or not (has_provider() or contexts.get_current()):
+            is_exempt = is_internal_exchange(exchange) or isinstance(message, Encoded)
+            if is_exempt or not (has_provider() or contexts.get_current()):
                 super().basic_publish(message, exchange, routing_key, *args, **options)
                 return
             given = message.headers if isinstance(message, Content) else {}

@@ -5,6 +5,7 @@ RaftMQ connections and tasks.
 """
 
 import sys
+from collections import UserList
 from collections.abc import Callable, Iterator
 from functools import wraps
 from typing import Any, Final
@@ -12,7 +13,7 @@ lazy from asyncio import get_running_loop
 
 from kombu_transport.patching import Patch, install
 from kombu_transport.publishing.chord_sends import identifying_send, marking_inherited
-from kombu_transport.publishing.sending import SENDING, sending_once
+from kombu_transport.publishing.sending import GROUP, SENDING, sending_once
 from kombu_transport.runtime.scope_context import applying_in_scope
 from kombu_transport.runtime.which_broker import is_raftmq_app
 lazy from broker.task_model.chord_keys import LEADS_TO
@@ -23,7 +24,7 @@ lazy from broker.task_model.workflows import chords_after
 lazy from broker.wire.queues import DEATHS
 lazy from kombu_transport.envelope import DEDUPLICATION_ID
 lazy from kombu_transport.publishing.argument_policy import redact_headers
-lazy from kombu_transport.publishing.groups import publish_in_batch
+lazy from kombu_transport.publishing.groups import publish_group
 lazy from kombu_transport.publishing.hidden_arguments import keep_hidden
 lazy from kombu_transport.runtime.tenants import schema_headers
 
@@ -43,12 +44,20 @@ def publishing_in_batch(apply_tasks: Callable[..., Iterator[Any]], _: object) ->
         self: Any, tasks: Any, producer: Any = None, app: Any = None, *args: Any, **options: Any
     ) -> Iterator[Any]:
         app = app or self.app
+        outer = GROUP.get()
+        if outer is not None and outer.includes(app, producer):
+            producer = outer.producer
         with app.producer_or_acquire(producer) as used:
-            results = apply_tasks(self, tasks, used, app, *args, **options)
             transport = getattr(used.connection, "transport", None)
-            if getattr(transport, "driver_name", "") == DRIVER:
-                results = publish_in_batch(results, used, app, options)
-            yield from results
+            if getattr(transport, "driver_name", "") != DRIVER:
+                yield from apply_tasks(self, tasks, used, app, *args, **options)
+                return
+
+            def apply(tasks: Iterator[Any], app: Any) -> Iterator[Any]:
+                return apply_tasks(self, tasks, used, app, *args, **options)
+
+            is_lazy = isinstance(self.tasks, UserList)  # in which Celery wraps an iterator
+            yield from publish_group(apply, tasks, used, app, options, is_lazy=is_lazy)
 
     return apply_in_batch
 
@@ -153,7 +162,7 @@ FIRST_APP_PATCHES: Final = (
     Patch(
         "celery.canvas:group._apply_tasks",
         publishing_in_batch,
-        "Publish a group as one batch instead of waiting for a commit per task.",
+        "Validate a group before sending it, on one producer and without a commit per task.",
     ),
     Patch(
         "celery.canvas:chord.run",

@@ -18,10 +18,12 @@ from uuid import uuid4
 from kombu.utils.functional import maybe_list
 lazy from django.db import router, transaction
 
+from kombu_transport.publishing.sending import GROUP
 from kombu_transport.publishing.steps import NOTE_PREFIX, NOTE_S, Steps, current_steps
 from kombu_transport.runtime.which_broker import is_raftmq_app
 lazy from broker.errors import Refused
 lazy from kombu_transport.publishing.broker_requests import with_broker
+lazy from kombu_transport.publishing.groups import sending_chord
 
 logger = logging.getLogger(__name__)
 
@@ -53,6 +55,8 @@ def identifying_send(run: Callable[..., Any], _: object) -> Callable[..., Any]:
             body.options[SEND_ID] = WATCHED + (uuid4().hex if steps is None else steps.draw())
             backend = Overriding(app.backend, apply_chord=partial(_prepare_once, app))
             options["app"] = Overriding(app, backend=backend)
+            with sending_chord(app, options):
+                return run(self, header, body, *args, **options)
         return run(self, header, body, *args, **options)
 
     return run_identified
@@ -107,7 +111,7 @@ def _prepare_once(app: Any, header: Any, body: Any, **options: Any) -> None:
     with suppress(Refused):
         if with_broker(app, lambda client: client.results.get(key)) is not None:
             return steps.repeated_chords.add(group_id)
-    with Steps(key):
+    with Steps(key), GROUP.set(None):  # `celery.chord_unlock` must be queued before the note
         _prepare(app, header, body, options)
     try:
         with_broker(app, lambda client: client.results.put(key, b"{}", ttl=NOTE_S))

@@ -8,6 +8,9 @@ from kombu_transport.config.options import CONNECT_TIMEOUT_S, Options
 
 DEFAULT_S: Final = Options().publish_timeout
 
+CALL_OPTIONS: Final = frozenset({"retry", "retry_policy", "timeout", "confirm_timeout"})
+"""The options of `apply_async` that `call_deadline` reads."""
+
 _KOMBU_POLICY: Final = {"interval_start": 1, "interval_step": 1, "interval_max": 1}
 _RETRIES_MAX: Final = 10_000
 """A retry policy with more retries than this counts as unlimited."""

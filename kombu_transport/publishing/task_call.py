@@ -20,7 +20,12 @@ from broker.wire.resends import ATTEMPTS_MAX, RESEND
 from kombu_transport import outages
 from kombu_transport.config.options import Options, parse
 from kombu_transport.errors import BrokerUnavailable, MaybeQueued, NotQueued
-from kombu_transport.publishing.deadlines import Deadline, call_deadline, follow_up_deadline
+from kombu_transport.publishing.deadlines import (
+    CALL_OPTIONS,
+    Deadline,
+    call_deadline,
+    follow_up_deadline,
+)
 from kombu_transport.publishing.retries import IS_FOLLOW_UP
 from kombu_transport.publishing.sending import IS_BEAT, SENDING
 from kombu_transport.publishing.steps import STEP_WINDOW_MS
@@ -31,10 +36,19 @@ FIRST_WAIT_S: Final = 0.05
 """Time for which a call waits before it works out its deadline, which most calls never need."""
 
 
+class Encoded(NamedTuple):
+    """A message that was encoded for an earlier publish; see `held_messages`."""
+
+    priority: int
+    options: dict[str, Any] | None
+    payload: bytes
+    is_step: bool  #: see `TaskCall.is_step`
+
+
 class SentMessage(NamedTuple):
     """A published message, kept with its exchange and routing key for republishing."""
 
-    message: Content | str | bytes
+    message: Content | Encoded | str | bytes
     exchange: str
     routing_key: str
 
@@ -46,6 +60,7 @@ class TaskCall:
     target = ""  #: the queue name or result key that identifies the call's shard
     transport: Options | None = None
     step: tuple[str, int] | None = None  #: see `Sending`
+    held: Any = None  #: the `HeldMessages` of the task's group, until that is published
     _client: Client
     _reconnection: Reconnection | None = None
     _sent = 0  #: messages that the broker may have stored
@@ -59,6 +74,10 @@ class TaskCall:
         task = state.get_current_task() if self._is_follow_up else state.get_current_worker_task()
         self._request = None if task is None or task.request.is_eager else task.request
         self._attempts: dict[object, list[tuple[int, int]]] = {}
+
+    def drop_options(self) -> None:
+        """Free the options that do not affect the deadline, while a whole group is in memory."""
+        self._options = {name: self._options[name] for name in self._options.keys() & CALL_OPTIONS}
 
     # --- waiting --------------------------------------------------------------------------
 
@@ -192,14 +211,19 @@ class TaskCall:
             pending.withdraw()
             raise
 
+    def is_step(self, sent: SentMessage) -> bool:
+        """Return whether the step ID is for this message. A signal handler can publish too."""
+        if not (self.step and isinstance(sent.message, Content)):
+            return isinstance(sent.message, Encoded) and sent.message.is_step
+        return str(sent.message.headers.get("id")) == self.step[0]
+
     def _with_resend(
         self, sent: SentMessage, options: dict[str, Any] | None
     ) -> dict[str, Any] | None:
         attempts = self._attempts.get(_identity(sent), []) if self._attempts else []
         step = None
-        if self.step and options and "key" in options and isinstance(sent.message, Content):
-            is_own = str(sent.message.headers["id"]) == self.step[0]  # a handler can publish too
-            step = (self.step[1], STEP_WINDOW_MS) if is_own else None
+        if self.step and options and "key" in options and self.is_step(sent):
+            step = self.step[1], STEP_WINDOW_MS
         if not (attempts or step):
             return options
         return {**(options or {}), RESEND: [attempts[-ATTEMPTS_MAX:], *(step or ())]}
@@ -207,7 +231,9 @@ class TaskCall:
 
 def _identity(sent: SentMessage) -> object:
     """Distinguish the task from any event that the same call publishes."""
-    return sent.exchange, sent.routing_key, getattr(sent.message, "body", sent.message)
+    message = sent.message
+    body = message.payload if isinstance(message, Encoded) else getattr(message, "body", message)
+    return sent.exchange, sent.routing_key, body
 
 
 def current_call() -> TaskCall | None:
@@ -216,6 +242,6 @@ def current_call() -> TaskCall | None:
         return None
     if sending.call is None:
         sending.call = TaskCall(sending.app, sending.options)
-        sending.call.step = sending.step
+        sending.call.step, sending.call.held = sending.step, sending.held
     call: TaskCall = sending.call
     return call

@@ -21,6 +21,7 @@ from celery.worker import state as worker_state
 from celery.worker.request import Request
 
 from kombu_transport import singleton, unique
+from kombu_transport.publishing.sending import SENDING
 from tests.support.celery_app import CONFIGURATION, URL, append
 
 FOLDER = "RAFTMQ_TEST_FOLDER"
@@ -420,11 +421,27 @@ def crash_at(moment):
     return crash
 
 
+def crash_after_publish(sender, **_):
+    """For the member of a group, the signal precedes the publish."""
+
+    def send_and_crash(*args, **options):
+        (pending := type(call).send(call, *args, **options)).wait()
+        crash_at("after")(sender)
+        return pending
+
+    if not (Path(os.environ[FOLDER]) / "crash-after").exists():
+        return
+    if (call := SENDING.get().call) and getattr(call, "held", None):
+        call.send = send_and_crash
+    else:
+        crash_at("after")(sender)
+
+
 if FOLDER in os.environ:  # in the test's process, a receiver would affect other tests
     app.loader.on_process_cleanup = note_end
     signals.before_task_publish.connect(hang_once, weak=False)
     signals.before_task_publish.connect(crash_at("before"), weak=False)
-    signals.after_task_publish.connect(crash_at("after"), weak=False)
+    signals.after_task_publish.connect(crash_after_publish)
     signals.worker_process_init.connect(watch_failures)
 if database:
     from django.db.backends.signals import connection_created

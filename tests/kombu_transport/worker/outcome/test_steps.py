@@ -7,7 +7,7 @@ import json
 import random
 import time
 import uuid
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count
 
@@ -24,6 +24,7 @@ from broker.wire.task_ends import EndState
 from kombu_transport.message import QUEUE_PROPERTY, RUN_PROPERTY
 from kombu_transport.patching import install
 from kombu_transport.publishing.steps import Steps
+from kombu_transport.publishing.task_call import TaskCall
 from kombu_transport.transport_patches import TRANSPORT_PATCHES
 from kombu_transport.worker.canvas.follow_ups import send_successors
 from kombu_transport.worker.outcome import claims
@@ -67,17 +68,16 @@ class Sender:
         """Run the task, which may die before its publish number `crash_at`."""
         self._end, numbers = end, count()
 
-        def before_publish(*_, **__):
+        def send_or_crash(*args, send=TaskCall.send, **options):
             if next(numbers) == crash_at:
                 raise Crash
+            (pending := send(*args, **options)).wait()
+            return pending
 
-        signals.before_task_publish.connect(before_publish)
-        try:
+        with pytest.MonkeyPatch.context() as patch, suppress(Crash):
+            if crash_at is not None:  # Celery's signals precede the first publish of a group
+                patch.setattr(TaskCall, "send", send_or_crash)
             self.task.__trace__(self.queue, (), {}, self.request(**message))
-        except Crash:
-            pass
-        finally:
-            signals.before_task_publish.disconnect(before_publish)
 
     @contextmanager
     def without_step_ids(self):
