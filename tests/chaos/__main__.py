@@ -72,6 +72,7 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
     add("--grace", type=float, help=f"silence_grace for tasks ({TaskOptions.grace:g})")
     add = parser.add_argument_group("workflows", argument_default=argparse.SUPPRESS).add_argument
     add("--workflows", type=int, help=f"number of workflows per seed ({Options.workflows})")
+    add("--slots", type=int, help="fill so many slots of one worker before any task may finish")
     add("--only", type=int, help="run only the workflow with this number")
     add("--tasks", choices=["sync", "async"], help="async runs the steps as coroutines")
     add("--broker", choices=["raftmq", "redis"], help="redis checks the model, or is a peer")

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import partial, wraps
+from functools import partial, partialmethod, wraps
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +26,7 @@ from celery.worker.request import Request as CeleryRequest
 
 import raftmq
 from kombu_transport.message import RUN_PROPERTY
+from kombu_transport.publishing import groups, sending
 from tests.chaos.workflows.canvas import DIRECT_ERRBACK, REJECTING_TASK, TASK, build, stamp
 from tests.chaos.workflows.history import (
     SUCCESS_STORED,
@@ -46,12 +47,20 @@ from tests.chaos.workflows.plan import (
     Step,
     steps_in,
 )
-from tests.chaos.workflows.settings import SETUP, Setup, configure, current_round, round_folder
+from tests.chaos.workflows.settings import (
+    GATE,
+    SETUP,
+    Setup,
+    configure,
+    current_round,
+    round_folder,
+)
 from tests.support.celery_app import URL
 
 RECOVERY_CRASH_SHARE = 0.1
 CUT_DELAY_S = 0.2
 """The time in which a requested cut begins."""
+GATE_POLL_S = 0.2
 HANG_S = 60
 SOFT_HANG_S = 3
 """Outlasts the limit, which does not interrupt the chord or errbacks of a task that has ended."""
@@ -125,7 +134,8 @@ class ObservedCelery(Celery):
         reach("before publish")
         result = super().send_task(name, args, kwargs, **options)
         if (active := ACTIVE.get()) and name in (TASK, REJECTING_TASK):
-            is_alone = options.get("producer") is None
+            group = getattr(sending, "GROUP", None)  # an earlier release lacks it
+            is_alone = options.get("producer") is None and not (group and group.get())
             record(
                 Publish(active.run.id, kwargs["name"], list(args or ()), is_alone, time.monotonic())
             )
@@ -137,6 +147,11 @@ def store_and_reach(backend, task_id, result, state, *args, store=Backend.store_
     stored = store(backend, task_id, result, state, *args, **options)
     reach("after store")
     return stored
+
+
+def publish_and_reach(*args, publish):
+    publish(*args)
+    reach("after publish")
 
 
 class TimedRequest(CeleryRequest):
@@ -210,6 +225,8 @@ def end_step(task, step: Step, active: ActiveRun) -> str:
 
 def run_step(task, *args, name):
     active = start_step(task, step := steps[name], args)
+    while (folder / GATE).exists():
+        time.sleep(GATE_POLL_S)
     time.sleep(active.script.seconds)
     reach("in the function")
     if step.child:
@@ -228,6 +245,8 @@ async def await_step(task, *args, name):
     # A time limit's signal interrupts only the task's own thread, so a run must hang there.
     may_hang = step.fault in TIME_LIMITS
     ways = [run_sync] if may_hang else [run_sync, block, asyncio.to_thread]
+    while (folder / GATE).exists():  # noqa: ASYNC110  another process removes it
+        await asyncio.sleep(GATE_POLL_S)
     await asyncio.sleep(active.script.seconds)
     if may_hang and active.script.fault_point == 1:
         await asyncio.sleep(HANG_S)
@@ -277,6 +296,8 @@ configure(app, setup, os.environ[URL])
 app.set_default()
 app.loader.on_process_cleanup = finish_run
 Backend.store_result = store_and_reach
+if send := getattr(groups, "GroupSend", None):  # it publishes after `send_task` has returned
+    send._publish = partialmethod(publish_and_reach, publish=send._publish)
 options = {"bind": True, "Request": TimedRequest, "max_retries": None, "shared": False}
 app.task(step_function(), name=TASK, **options)
 rejects = {"acks_late": True, "reject_on_worker_lost": True, "acks_on_failure_or_timeout": False}

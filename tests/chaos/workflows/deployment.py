@@ -14,7 +14,7 @@ from broker.client import Client
 from tests.chaos.workflows.canvas import PARKING, QUEUES
 from tests.chaos.workflows.options import Options
 from tests.chaos.workflows.plan import Workflow
-from tests.chaos.workflows.settings import SETUP, Setup, configure
+from tests.chaos.workflows.settings import GATE, SETUP, Setup, configure
 from tests.end_to_end.incidents.shifted_clock import ShiftedClock
 from tests.support.celery_worker import Worker
 from tests.support.cluster import READY_S, ROOT, Cluster, ClusterNode
@@ -74,7 +74,10 @@ class Deployment(ExitStack):
             url, backend, database, options.fault_kinds, workflows, is_async, options.acks
         )
         (self.folder / "setup.json").write_bytes(msgspec.json.encode(setup))
-        codes = [ROOT] * (WORKERS - options.old_workers) + [old] * options.old_workers
+        if options.slots:
+            (self.folder / GATE).touch()
+        count = 1 if options.slots else WORKERS
+        codes = [ROOT] * (count - options.old_workers) + [old] * options.old_workers
         self.workers = [
             self._start_worker(n, url if n else proxied, code) for n, code in enumerate(codes)
         ]
@@ -105,7 +108,7 @@ class Deployment(ExitStack):
             self.folder,
             name=f"w{number}",
             pool=self.options.pool,
-            concurrency=CONCURRENCY,
+            concurrency=self.options.slots or CONCURRENCY,
             queue=",".join(QUEUES),
             application="tests.chaos.workflows.app",
             arguments=("--without-gossip", "--without-heartbeat"),

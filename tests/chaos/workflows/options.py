@@ -16,6 +16,7 @@ class Options:
     workflows: int = 72
     only: int | None = None
     pool: str = "prefork"
+    slots: int | None = None
     acks: str = "stock"
     tasks: str = "sync"
     broker: str = "raftmq"
@@ -35,6 +36,10 @@ class Options:
             raise ValueError("--broker redis needs --faults none or process, and another --backend")
         if self.pool != "prefork" and self.fault_kinds & {*TIME_LIMITS}:
             raise ValueError("time limits need --pool prefork")
+        if self.slots and (
+            self.old_workers or self.only is not None or self.workflows < self.slots
+        ):
+            raise ValueError("--slots needs as many --workflows, and no --only or --old-workers")
         if self.pool == "gevent" and self.tasks == "async":
             raise ValueError("--tasks async needs --pool prefork or threads")
 

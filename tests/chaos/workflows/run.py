@@ -20,8 +20,9 @@ from tests.chaos.workflows.model import Violation
 from tests.chaos.workflows.options import Options
 from tests.chaos.workflows.plan import Node, describe, has_chord
 from tests.chaos.workflows.resends import Sender
-from tests.chaos.workflows.settings import round_folder
+from tests.chaos.workflows.settings import GATE, round_folder
 from tests.kombu_transport.lifecycle.backends import postgresql
+from tests.support.cluster import eventually
 
 POLL_S = 0.02
 QUIET_S = 1.0
@@ -78,6 +79,8 @@ def _run_seed(folder: Path, options: Options, database, report: WorkflowReport) 
         first = _Round(site, options, 1, report)
         for sender in senders:
             sender.send()
+        if options.slots:
+            first.fill_slots(options.slots)
         passed = first.finish(dict.fromkeys(senders))
         if resent := {sender: each for sender, each in passed.items() if sender.can_resend(each)}:
             second = _Round(site, options, 2, report)
@@ -98,6 +101,17 @@ class _Round:
         self._faults = Faults(
             site, self._log, options.fault_kinds, Random(f"{options.seed} {number}")
         )
+
+    def fill_slots(self, slots: int) -> None:
+        """Wait until a task runs in every slot, and let them all continue with the first fault."""
+
+        def is_full() -> bool:
+            self._events += self._log.read_new()
+            return sum(isinstance(event, Run) for event in self._events) == slots
+
+        eventually(is_full, HANG_S, f"{slots} tasks to run at once")
+        (self._site.folder / GATE).unlink()
+        self._faults.react(self._events)
 
     def finish(self, earlier: dict[Sender, History | None]) -> dict[Sender, History]:
         """Wait for the workflows and report their violations. Return the histories without any."""

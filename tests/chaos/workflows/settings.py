@@ -13,6 +13,8 @@ from tests.chaos.workflows.plan import FaultKind, Workflow
 
 SETUP = "CHAOS_SETUP"
 """The environment variable with the path of the `Setup`."""
+GATE = "gate"
+"""While this file exists, each task waits in its slot."""
 SESSION_GRACE_S = 1
 SILENCE_GRACE_S = 12
 """Too long for a busy machine to end a session. It applies to a worker that dies with its node."""

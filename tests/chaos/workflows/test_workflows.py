@@ -65,6 +65,19 @@ def test_reported_command_passes(options):
     run_command(options)
 
 
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("pool", "tasks"),
+    [("threads", "sync"), long_case("gevent", "sync"), long_case("threads", "async")],
+)
+def test_full_pool_of_200_slots_passes_through_a_node_failure(tmp_path, pool, tasks):
+    options = Options(workflows=200, slots=200, pool=pool, tasks=tasks, faults=("node",))
+    report = run(tmp_path, options)
+    print("\n".join(report.lines()))
+    assert not report.violations
+    assert report.faults["node"]
+
+
 @pytest.mark.parametrize("pool", long_cases(["prefork", "threads"]))
 def test_async_steps_pass(pool):
     run_command(replace(SHORT, tasks="async", pool=pool, faults=("all",)))
