@@ -21,6 +21,7 @@ from celery.worker import state as worker_state
 from celery.worker.request import Request
 
 from kombu_transport import singleton, unique
+from kombu_transport.message import HAS_RETURNED
 from kombu_transport.publishing.sending import SENDING
 from tests.support.celery_app import CONFIGURATION, URL, append
 
@@ -213,6 +214,12 @@ def charge(name, *outcomes):
         case "report and crash":
             app.backend.mark_as_done(current_task.request.id, "early", current_task.request)
             app.backend.get_state(current_task.request.id)  # waits for the write
+            os.kill(os.getpid(), signal.SIGKILL)
+        case "store and crash":
+            request = current_task.request
+            setattr(request, HAS_RETURNED, True)
+            app.backend.store_result(request.id, name, "SUCCESS", request=request)
+            app.backend.get_state(request.id)  # waits for the write
             os.kill(os.getpid(), signal.SIGKILL)
         case "large":
             return "x" * LARGE_BYTES

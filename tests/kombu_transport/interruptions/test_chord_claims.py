@@ -14,6 +14,7 @@ from kombu_transport.worker.outcome.unsent_steps import without_waiting_for_chor
 from tests.kombu_transport.interruptions.site import WAIT_S, call
 from tests.kombu_transport.interruptions.uncounted_part import FAULTS
 from tests.support.cluster import eventually
+from tests.support.long_variants import long_case
 
 pytestmark = pytest.mark.slow
 
@@ -105,6 +106,53 @@ def test_finalizer_fails_a_chord_whose_body_a_full_queue_rejects(site):
     with without_waiting_for_chords():
         app.backend._finish(result.parent.id, key, body.set(task_id=result.id), 1)
     assert result.state == "FAILURE" and site.client.results.chord_progress(key).ended
+
+
+def send_blocked(app, shape):
+    """Send a task that is killed, and return how often each task runs once `full` has space."""
+    task, undo = call(app, "fatal", "x"), call(app, "undo", "full").set(queue="full")
+    if shape == "time limit":
+        task = call(app, "early", "x", "never").set(time_limit=1)
+    if shape in ("errback", "time limit"):
+        task.link_error(call(app, "undo", "first"))
+        task.on_error(undo).delay()
+        return Counter(["x", "undo-first", "undo-full"])
+    if shape == "chord errback":
+        chord([task], call(app, "early", "body").on_error(undo), app=app).delay()
+        return Counter(["x", "undo-full"])
+    part = call(app, "early charge", "x", "store and crash")
+    chord([part], call(app, "early", "body").set(queue="full"), app=app).delay()
+    return Counter(["x", "body"])
+
+
+@pytest.mark.usefixtures("results")
+@pytest.mark.parametrize(
+    ("shape", "results"),
+    [
+        ("errback", "raftmq"),
+        ("chord body", "raftmq"),
+        long_case("time limit", "raftmq"),
+        long_case("chord errback", "raftmq"),
+        long_case("errback", "redis"),
+        long_case("chord errback", "redis"),
+    ],
+    indirect=["results"],
+)
+def test_worker_keeps_running_tasks_while_its_finalizer_waits_for_a_full_queue(site, shape):
+    app = site.start().producer()
+    site.client.declare_queue("full", durable=True, arguments={})
+    site.client.set_policy("full", "^full$", {"max-length": 1, "overflow": "reject-publish"})
+    eventually(lambda: site.cluster.queue("full").policy, 10, "the policy")
+    site.client.publish(b"filler", routing_key="full")
+    worker = site.worker(settings={"worker_lost_wait": 0.1})
+    runs = send_blocked(app, shape)
+    eventually(lambda: "the queue is full" in worker.log(), WAIT_S, "the rejection")
+    assert call(app, "early", "other").delay().get(timeout=WAIT_S) == "other"
+    site.client.purge_queue("full")
+    app.control.add_consumer("full")
+    site.wait_for(*runs)
+    site.wait_drained()
+    assert site.runs() == runs + Counter(["other"])
 
 
 @pytest.mark.long
