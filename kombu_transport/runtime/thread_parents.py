@@ -2,7 +2,8 @@
 
 Celery knows the parent only in the task's own thread, so other threads would start new workflows.
 A thread inherits the task that started it, and a call in an executor the task that submitted it.
-Both last only while that task runs, because the thread may go on to serve others.
+Both last only while that task runs, because the thread may go on to serve others. A task in the
+context takes precedence, because pools such as AnyIO's pass on the context of each call.
 
 Applications on other brokers use this module too, so it must not import the rest of RaftMQ.
 """
@@ -21,6 +22,9 @@ HAS_ENDED: Final = "raftmq_has_ended"
 HOLDS: Final[ContextVar[tuple[Any, ...]]] = ContextVar("raftmq_holds", default=())
 """The calls of singleton tasks that this context is in. Threads inherit them too."""
 
+RUNNING: Final[ContextVar[weakref.ref[Any] | None]] = ContextVar("raftmq_running", default=None)
+"""The request of the task from whose function this context descends."""
+
 _INHERITED_HOLDS: Final = "_raftmq_holds"
 _PARENT: Final = "_raftmq_parent"  #: a thread's weak reference to a request, or None
 _SERVES_TASKS: Final = "_raftmq_serves_tasks"
@@ -32,6 +36,8 @@ class _Process:
 
 def pass_on_parent(thread: threading.Thread, /) -> None:
     """Let a thread that is about to start inherit the caller's task."""
+    if getattr(thread, "_context", None) is not None:  # its starter has chosen what it inherits
+        return
     if (parent := _reference()) is not None:
         setattr(thread, _PARENT, parent)
     if holds := current_holds():
@@ -41,7 +47,7 @@ def pass_on_parent(thread: threading.Thread, /) -> None:
 
 def current_holds() -> tuple[Any, ...]:
     """Return `HOLDS`, or else its value where this thread's work was started."""
-    if (holds := HOLDS.get()) or not _Process.has_parents:
+    if (holds := HOLDS.get()) or not _Process.has_parents or RUNNING.get() is not None:
         return holds
     return getattr(threading.current_thread(), _INHERITED_HOLDS, ())
 
@@ -61,10 +67,15 @@ def submitting_with_parent(submit: Callable[..., Any], _: object) -> Callable[..
         is_affected = parent is not None or current_holds() or hasattr(executor, _SERVES_TASKS)
         if is_affected and not _pickles_calls(executor):
             setattr(executor, _SERVES_TASKS, True)
-            call = partial(_call_with_parent, parent, current_holds(), call)
+            call = with_parent(call)
         return submit(executor, call, *args, **options)
 
     return submit_with_parent
+
+
+def with_parent(call: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a call so that the thread which runs it acts for the caller's task."""
+    return partial(_call_with_parent, _reference(), current_holds(), call)
 
 
 def _pickles_calls(executor: Any) -> bool:
@@ -76,12 +87,13 @@ def _call_with_parent(
 ) -> Any:
     setattr(threading.current_thread(), _PARENT, parent)
     setattr(threading.current_thread(), _INHERITED_HOLDS, holds)
-    return call(*args, **options)
+    with RUNNING.set(None):  # the thread may have inherited its starter's context
+        return call(*args, **options)
 
 
 def add_inherited_parent(options: dict[str, Any]) -> None:
     """Add the IDs that Celery would add in the task's own thread to the options of `send_task`."""
-    if _Process.has_parents and _own_request() is None and (request := _inherited_request()):
+    if (request := _inherited_request()) and _own_request() is None:
         options["root_id"] = options.get("root_id") or request.root_id or request.id
         options["parent_id"] = options.get("parent_id") or request.id
 
@@ -99,6 +111,8 @@ def _own_request() -> Any:
 
 
 def _inherited_request() -> Any:
-    parent = _Process.has_parents and getattr(threading.current_thread(), _PARENT, None)
+    parent = RUNNING.get() or (
+        _Process.has_parents and getattr(threading.current_thread(), _PARENT, None)
+    )
     request = parent() if parent else None
     return None if hasattr(request, HAS_ENDED) else request

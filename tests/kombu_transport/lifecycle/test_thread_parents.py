@@ -1,11 +1,13 @@
 """Tests which workflow a task joins if it is sent from another task's thread."""
 
+import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from broker.client import TaskFilter
+from raftmq import async_task
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of
 
 pytestmark = pytest.mark.slow
@@ -56,3 +58,37 @@ def test_threads_inherit_the_task_that_they_work_for_while_it_runs(app, client, 
         history_of(client, id, 1)
         (run,) = client.tasks.runs(TaskFilter(task_id=id))
         assert (run.root_id, run.parent_id) == expected, id
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["asyncio.run", "async_task"])
+def test_thread_of_anyio_acts_for_each_caller_and_not_for_its_starter(
+    app, client, start_worker, is_async
+):
+    to_thread = pytest.importorskip("anyio.to_thread")
+    may_end = threading.Event()
+
+    @app.task(name="child", shared=False)
+    def child():
+        pass
+
+    async def send(sender):
+        await to_thread.run_sync(lambda: child.apply_async(task_id=f"child of {sender}"))
+
+    async def send_and_stay(sender):
+        await send(sender)
+        await asyncio.to_thread(may_end.wait, WAIT_S)
+
+    def run(sender):
+        asyncio.run(send_and_stay(sender))
+
+    parent = app.task(async_task(send_and_stay) if is_async else run, name="parent", shared=False)
+    start_worker(pool="threads", concurrency=3)
+    for sender in ("first", "second", ""):
+        if sender:
+            parent.apply_async([sender], task_id=sender)
+        else:
+            asyncio.run(send(sender))
+        history_of(client, id := f"child of {sender}", 1)
+        (sent,) = client.tasks.runs(TaskFilter(task_id=id))
+        assert (sent.root_id, sent.parent_id) == (sender or id, sender)
+    may_end.set()
