@@ -9,7 +9,7 @@ import inspect
 import logging
 from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import TimeoutError as FutureTimeoutError
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from contextvars import Context
 from functools import wraps
 from typing import Any, Final, NamedTuple
@@ -24,6 +24,7 @@ logger = logging.getLogger(__name__)
 class _Held(NamedTuple):
     value: asyncio.Future[Any]
     holder: asyncio.Task[None]
+    closing: asyncio.Event
 
 
 _held: Final[dict[tuple[asyncio.AbstractEventLoop, Any], _Held]] = {}
@@ -68,14 +69,16 @@ def resource[T](
 
 def _open(key: tuple[asyncio.AbstractEventLoop, Any]) -> _Held:
     loop, function = key
-    value = loop.create_future()
+    value, closing = loop.create_future(), asyncio.Event()
 
     async def hold() -> None:
         async with asynccontextmanager(function)() as opened:
             _held[key] = _held.pop(key)
             value.set_result(opened)
-            with suppress(asyncio.CancelledError):  # the code after `yield` must run
-                await loop.create_future()
+            try:
+                await closing.wait()
+            except asyncio.CancelledError:  # as `asyncio.run` ends; the code after `yield` must run
+                held.holder.uncancel()
 
     def forget(holder: asyncio.Task[None]) -> None:
         del _held[key]
@@ -87,7 +90,7 @@ def _open(key: tuple[asyncio.AbstractEventLoop, Any]) -> _Held:
             value.set_exception(error)
 
     # An empty context, because the resource belongs to no task, tenant or trace.
-    held = _held[key] = _Held(value, Context().run(asyncio.Task, hold(), loop=loop))
+    held = _held[key] = _Held(value, Context().run(asyncio.Task, hold(), loop=loop), closing)
     held.holder.add_done_callback(forget, context=Context())
     return held
 
@@ -106,5 +109,8 @@ def close_resources(**_: object) -> None:
 
 async def _close_all(loop: asyncio.AbstractEventLoop) -> None:
     for (owner, _), held in reversed(list(_held.items())):
-        if owner is loop and held.holder.cancel():
+        if owner is loop:
+            held.closing.set()
+            if not held.value.done():
+                held.holder.cancel()
             await asyncio.wait([held.holder])
