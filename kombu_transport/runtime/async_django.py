@@ -1,14 +1,21 @@
 """Connects an async task to asgiref, on which Django's async ORM and active language depend.
 
-Each function does nothing unless the application has imported asgiref.
+Each function does nothing unless asgiref is installed.
 """
 
 import sys
 import weakref
 from collections.abc import Iterator
 from concurrent.futures import Executor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import copy_context
+from importlib import import_module
+
+
+def import_asgiref() -> None:
+    """A run is connected before its coroutine starts, which may be the first to import asgiref."""
+    with suppress(ImportError):
+        import_module("asgiref.sync")
 
 
 def send_queries_to(executor: Executor) -> None:

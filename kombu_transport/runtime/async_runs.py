@@ -7,43 +7,69 @@
 
 A run ends only when its coroutine and its blocking calls have ended. Whatever would stop the
 waiting thread cancels the coroutine instead, and is raised once the coroutine has cleaned up.
+
+Only a hard time limit or a termination does not wait for long. The loop may be blocked, and so may
+the task's thread, so a third thread watches the time:
+
+    at the deadline    the coroutine is canceled
+    after `CLEANUP_S`  it is canceled again and again, and code that blocks is interrupted
+    after `GIVE_UP_S`  the run ends, and a coroutine that remains is never resumed normally
 """
 
 import _thread
 import asyncio
-import logging
-import socket
+import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine, Generator, Iterable
+from collections.abc import Callable, Coroutine, Generator, Sequence
 from concurrent import futures
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future
 from contextlib import nullcontext, suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import partial
+from math import inf
 from queue import Empty, SimpleQueue
+from types import FrameType
 from typing import Any, ClassVar, Final, NamedTuple
 
 from billiard.exceptions import SoftTimeLimitExceeded
+from celery import signals
 from celery._state import get_current_worker_task
-from celery.exceptions import Retry, TaskPredicate
 from celery.utils.threads import get_ident
 
 from broker.client.scopes import selected_tenant
+from broker.system.background import reporting_failure
 from broker.system.native_threads import after_fork, start_thread, thread_ids
-from kombu_transport.runtime.async_django import adopt_locals, forgetting_loop, send_queries_to
+from kombu_transport.runtime.async_django import (
+    adopt_locals,
+    forgetting_loop,
+    import_asgiref,
+    send_queries_to,
+)
+from kombu_transport.runtime.async_errors import error_for_celery
+from kombu_transport.runtime.async_scopes import SCOPE, Scope, divide_loop
+from kombu_transport.runtime.interrupts import interrupt, prepare_interrupts
 from kombu_transport.runtime.progress import OWN_THREAD
 from kombu_transport.runtime.tenants import in_schema, is_left_over
 from kombu_transport.runtime.thread_parents import forget_parent
 from kombu_transport.runtime.thread_state import CallerState, renewed_connections
-
-logger = logging.getLogger(__name__)
 
 ASYNC_MARK: Final = "raftmq_is_async"
 """The attribute of a function that `async_task` has made. `functools.wraps` passes it on."""
 
 EXIT_S: Final = 5.0
 """Time for which an exiting process waits for a coroutine's cleanup, and then for its resources."""
+
+CLEANUP_S: Final = 3.0
+"""Time for which a coroutine can clean up undisturbed after a hard time limit or a termination."""
+GIVE_UP_S: Final = 4.0
+"""Time after either at which the run ends without its coroutine and its calls in other threads."""
+REPEAT_S: Final = 0.1
+"""Interval between the cancellations and interrupts after `CLEANUP_S`."""
+LAST_THROWS: Final = 5
+"""Number of `await`s through which a dropped coroutine is unwound when it wakes."""
+BLOCKED_S: Final = 1.0
+"""Duration of a step from which the other runs count as waiting for it."""
 
 CURRENT_RUN: Final[ContextVar[AsyncRun | None]] = ContextVar("raftmq_async_run", default=None)
 
@@ -60,6 +86,7 @@ class CoroutineStep(NamedTuple):
 
     run: AsyncRun
     started_at: float
+    occupied: list[int]  #: see `interrupt`
 
 
 class Process:
@@ -70,26 +97,31 @@ class Process:
     greenlet: object = None  #: how Celery identifies that thread
     step: CoroutineStep | None = None
     runs: ClassVar[dict[int, AsyncRun]] = {}  #: by the `id` of a worker's message properties
+    watched: ClassVar[set[AsyncRun]] = set()  #: those with a deadline
+    _is_unwatched = True
+    _wakeups: SimpleQueue[None] = SimpleQueue()  #: for the thread that watches them
     _lock = threading.Lock()
-    _inherited: ClassVar[list[object]] = []
+    _never_finalized: ClassVar[list[object]] = []
 
 
 def _reset_after_fork() -> None:
     # Finalizing the parent's loop or runs would affect its sockets, and run its `finally` blocks.
-    Process._inherited.append((Process.loop, Process.runs))
+    Process._never_finalized.append((Process.loop, Process.runs, Process.watched))
     Process.loop, Process.thread, Process.step, Process.runs = None, 0, None, {}
-    Process._lock = threading.Lock()
+    Process.watched, Process._wakeups, Process._lock = set(), SimpleQueue(), threading.Lock()
 
 
 after_fork(_reset_after_fork)
+signals.worker_init.connect(prepare_interrupts)
 
 
 def _started_loop() -> asyncio.AbstractEventLoop:
     with Process._lock:
         if Process.loop is None:
             loop = asyncio.new_event_loop()
-            loop.set_task_factory(_create_task)
-            loop.set_default_executor(_CallersExecutor(thread_name_prefix="asyncio"))
+            divide_loop(loop)
+            import_asgiref()
+            start_thread(_watch_deadlines, "raftmq-async-limits")
             start_thread(partial(_run_loop, loop), "raftmq-async-tasks")
             Process.loop = loop
         return Process.loop
@@ -99,9 +131,33 @@ def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
     Process.greenlet, Process.thread = get_ident(), thread_ids()[0]
     forget_parent()
     asyncio.set_event_loop(loop)
+    root = None
     while True:  # one task must not stop the loop of all others
-        with suppress(SystemExit, KeyboardInterrupt):
-            loop.run_forever()
+        # AnyIO ends its worker processes with the main task, and would otherwise pick a run's.
+        if root is None or root.done():
+            root = asyncio.Task(asyncio.Event().wait(), loop=loop, context=Context())
+        with suppress(SystemExit, KeyboardInterrupt, RuntimeError, asyncio.CancelledError):
+            loop.run_until_complete(root)
+
+
+def _watch_deadlines() -> None:
+    forget_parent()
+    while True:
+        Process._is_unwatched = True
+        while not Process.watched:
+            Process._wakeups.get()
+        Process._is_unwatched = False
+        time.sleep(REPEAT_S)
+        with reporting_failure("time limits of async tasks"):
+            _enforce_deadlines(time.monotonic())
+
+
+def _enforce_deadlines(now: float) -> None:
+    overdue = [run for run in tuple(Process.watched) if now >= run.deadline + CLEANUP_S]
+    blocking = [occupied for run in overdue for occupied in run.enforce_deadline(now)]
+    frames: dict[int, FrameType] = sys._current_frames() if blocking else {}
+    for occupied in blocking:
+        interrupt(occupied, frames)
 
 
 def _stack_key() -> object:
@@ -109,19 +165,11 @@ def _stack_key() -> object:
     return Process.greenlet if _thread.get_ident() == Process.thread else get_ident()
 
 
-def _create_task(loop: Any, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
-    context = options.get("context")
-    run = CURRENT_RUN.get() if context is None else context.get(CURRENT_RUN)
-    if run is not None and asyncio.iscoroutine(coroutine):
-        coroutine = SteppedCoroutine(coroutine, run)
-    return asyncio.Task(coroutine, loop=loop, **options)
-
-
 class SteppedCoroutine(Coroutine[Any, Any, Any]):
     """A coroutine whose steps see the task of a run, for as long as that run lasts."""
 
     def __init__(self, coroutine: Any, run: AsyncRun) -> None:
-        self._coroutine, self._run = coroutine, run
+        self._coroutine, self.run = coroutine, run
 
     def send(self, value: Any) -> Any:
         return self.step(self._coroutine.send, value)
@@ -133,37 +181,39 @@ class SteppedCoroutine(Coroutine[Any, Any, Any]):
         self._coroutine.close()
 
     def step(self, resume: Callable[..., Any], *args: Any) -> Any:
-        if (caller := self._run.caller) is None:
+        run = self.run
+        if run.dropped and self in run.dropped:
+            return self._unwind()
+        if (caller := run.caller) is None:
             return resume(*args)
-        outer, Process.step = Process.step, CoroutineStep(self._run, time.monotonic())
+        occupied: list[int] = []
+        outer, Process.step = Process.step, CoroutineStep(run, time.monotonic(), occupied)
         try:
             with caller:
-                return resume(*args)
+                try:
+                    occupied.append(Process.thread)
+                    return resume(*args)
+                finally:
+                    occupied.clear()
+        except (SystemExit, KeyboardInterrupt) as error:  # in a child, it ends `asyncio.run` too
+            run.stop(error)
+            raise
         finally:
             Process.step = outer
+
+    def _unwind(self) -> None:
+        """End the asyncio task. Its coroutine can release what it holds, but cannot wait."""
+        for _ in range(LAST_THROWS):
+            self._coroutine.throw(asyncio.CancelledError())
+        # It would catch `GeneratorExit` too, and might then loop forever in the garbage collector.
+        Process._never_finalized.append(self._coroutine)
+        raise asyncio.CancelledError
 
     def __await__(self) -> Generator[Any, None, Any]:
         return self._coroutine.__await__()  # type: ignore[no-any-return]
 
     def __getattr__(self, name: str) -> Any:  # asyncio and AnyIO read `cr_frame` and the like
         return getattr(self._coroutine, name)
-
-
-class _CallersExecutor(ThreadPoolExecutor):
-    """The executor of `asyncio.to_thread`. Without its request, a task's retry would be lost."""
-
-    def submit(self, call: Any, /, *args: Any, **options: Any) -> Future[Any]:
-        run = CURRENT_RUN.get()
-        if run is None or (caller := run.caller) is None or call is socket.getaddrinfo:
-            return super().submit(call, *args, **options)
-
-        def call_as_task() -> Any:
-            with renewed_connections(reuse=True), caller, run.in_tenant():
-                return call(*args, **options)
-
-        run.other_calls.add(future := super().submit(call_as_task))
-        future.add_done_callback(run.other_calls.discard)
-        return future
 
 
 class AsyncRun(Executor):
@@ -173,21 +223,27 @@ class AsyncRun(Executor):
         self.coroutine = coroutine
         self.caller: CallerState | None = CallerState()  #: None once the run has ended
         self.stopped_at: float | None = None
-        self.other_calls: set[Future[Any]] = set()  #: those that are in the loop's executor
+        self.deadline = inf  #: the time of the hard limit or the termination
+        self.dropped: list[object] = []  #: the coroutines that no cancellation has ended
         self._tenant, self._thread = selected_tenant(), thread_ids()[0]
         self._loop = _started_loop()
         self.caller.identify_threads_by(_stack_key)
+        module = getattr(self.caller.tasks[-1][0], "__module__", "") if self.caller.tasks else ""
+        self._scope = Scope(self._loop, self, module.partition(".")[0])
+        self._blocking: dict[int, list[int]] = {}  #: the calls in progress, for `interrupt`
         self._calls: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
-        self._task: asyncio.Task[None] | None = None
+        self._tasks: set[asyncio.Task[Any]] = set()  #: the main one, and then those it has left
         self._timers: list[asyncio.TimerHandle] = []
         self._reason: BaseException | None = None  #: why the coroutine was canceled
+        self._hard_limit: Exception | None = None
+        self._is_forced = self._has_given_up = self._is_insisting = False
         self._exits_at: float | None = None
         self._value: Any = None
         self._error: BaseException | None = asyncio.CancelledError()  # if it never starts
 
     # --- the task's thread ----------------------------------------------------------------
 
-    def wait(self, limits: Iterable[tuple[float, Exception]]) -> Any:
+    def wait(self, limits: Sequence[tuple[float, Exception]]) -> Any:
         """Run the coroutine, and stop it with each limit's error after that many seconds."""
         request = getattr(get_current_worker_task(), "request", None)
         properties = getattr(request, "properties", None) or {}
@@ -195,6 +251,10 @@ class AsyncRun(Executor):
             vars(request).setdefault(OWN_THREAD, get_ident())
         is_outermost = Process.runs.setdefault(id(properties), self) is self
         try:
+            for after, error in limits:
+                if not isinstance(error, SoftTimeLimitExceeded):
+                    self._hard_limit = error
+                    self._set_deadline(time.monotonic() + after)
             if _IS_TERMINATED in properties:
                 self.stop(RunTerminated())
             self._loop.call_soon_threadsafe(self._start, limits)
@@ -206,6 +266,8 @@ class AsyncRun(Executor):
                 Process.runs.pop(id(properties), None)
             if self.caller is not None and not self.is_terminated:
                 self.stop(RunTerminated())
+            self._has_given_up = True
+            Process.watched.discard(self)
             self._value = self._error = None  # the run's background tasks still refer to it
 
     def _serve_until_ended(self) -> None:
@@ -214,15 +276,17 @@ class AsyncRun(Executor):
                 while self.caller is not None or not self._calls.empty():
                     if (call := self._calls.get(timeout=self._time_left_s())) is not None:
                         self._serve(*call)
-                if others := [each for each in tuple(self.other_calls) if not each.done()]:
-                    futures.wait(others, self._time_left_s())
+                while others := [each for each in tuple(self._scope.calls) if not each.done()]:
+                    if self._has_given_up or self._time_left_s() == 0:
+                        break
+                    futures.wait(others, REPEAT_S)
                 return
             except Empty:
                 return
-            except BaseException as interrupt:  # from a signal handler
+            except BaseException as error:  # from a signal handler
                 if self.is_terminated:  # the user insists
                     raise
-                self.stop(interrupt)
+                self.stop(error)
 
     def _time_left_s(self) -> float | None:
         """A process that is told to exit must do so, even if the coroutine is blocked."""
@@ -231,10 +295,12 @@ class AsyncRun(Executor):
         return None if self._exits_at is None else max(0, self._exits_at - time.monotonic())
 
     def _serve(self, future: Future[Any], call: Callable[[], Any]) -> None:
+        if self._has_given_up:
+            future.cancel()
         if not future.set_running_or_notify_cancel():
             return
         try:
-            future.set_result(call())
+            future.set_result(self._call_interruptibly(call))
         except StopIteration as error:  # a future of asyncio would never complete
             future.set_exception(RuntimeError(f"the call raised {error!r}"))
         except BaseException as error:  # noqa: BLE001  the coroutine handles it
@@ -248,11 +314,13 @@ class AsyncRun(Executor):
         error, reason = self._error, self._reason
         if reason is not None and self.is_terminated:
             raise reason
+        if reason is not None and self._is_forced:  # any other error results from the force
+            raise reason.with_traceback(getattr(error, "__traceback__", None))
         if isinstance(error, asyncio.CancelledError):
             reason = reason or RuntimeError("the task's coroutine was canceled by other code")
             raise reason.with_traceback(error.__traceback__)
         if error is not None:
-            raise _for_celery(error)
+            raise error_for_celery(error)
         if reason is not None and not isinstance(reason, SoftTimeLimitExceeded):
             raise reason
         return self._value
@@ -267,7 +335,57 @@ class AsyncRun(Executor):
         """Cancel the coroutine. `wait` raises `reason` in place of `CancelledError`."""
         if not self.is_terminated:
             self._reason, self.stopped_at = reason, self.stopped_at or time.monotonic()
-        self._loop.call_soon_threadsafe(self._cancel)
+        if isinstance(reason, RunTerminated):
+            self._set_deadline(time.monotonic())
+        self._loop.call_soon_threadsafe(self._cancel, reason)
+
+    def _set_deadline(self, deadline: float) -> None:
+        self.deadline = min(self.deadline, deadline)
+        Process.watched.add(self)
+        if Process._is_unwatched:
+            Process._wakeups.put(None)
+
+    def enforce_deadline(self, now: float) -> list[list[int]]:
+        """End the time for cleanup, and return the calls and the step to interrupt."""
+        limit = None if self.is_terminated else self._hard_limit
+        if limit is not None and self._reason is not limit:
+            self.stop(limit)  # the loop is blocked, or only calls remain
+        self._is_forced = True
+        blocking, step = list(self._blocking.values()), Process.step
+        if step is not None and step.run is self and now - step.started_at >= BLOCKED_S:
+            blocking.append(step.occupied)
+        if self._has_given_up and not blocking:
+            Process.watched.discard(self)
+        elif now >= self.deadline + GIVE_UP_S and not self._has_given_up:
+            self._has_given_up, self.caller = True, None
+            self._calls.put(None)
+        return blocking
+
+    def wrap_coroutine(self, coroutine: Any) -> SteppedCoroutine:
+        return SteppedCoroutine(coroutine, self)
+
+    def wrap_call(self, call: Callable[[], Any]) -> Callable[[], Any]:
+        """Wrap a call for another thread. Without its request, a task's retry would be lost."""
+        if (caller := self.caller) is None:
+            return call
+
+        def call_as_task() -> Any:
+            with renewed_connections(reuse=True), caller, self.in_tenant():
+                return self._call_interruptibly(call)
+
+        return call_as_task
+
+    def _call_interruptibly(self, call: Callable[[], Any]) -> Any:
+        occupied: list[int] = []
+        self._blocking[id(occupied)] = occupied
+        try:
+            occupied.append(_thread.get_ident())
+            return call()
+        finally:
+            try:
+                occupied.clear()
+            finally:
+                del self._blocking[id(occupied)]
 
     def submit[T](self, call: Callable[..., T], /, *args: Any, **options: Any) -> Future[T]:
         if self.caller is None:
@@ -283,14 +401,16 @@ class AsyncRun(Executor):
 
     # --- the loop's thread ----------------------------------------------------------------
 
-    def _start(self, limits: Iterable[tuple[float, Exception]]) -> None:
+    def _start(self, limits: Sequence[tuple[float, Exception]]) -> None:
         CURRENT_RUN.set(self)
+        SCOPE.set(self._scope)
         self._timers = [self._loop.call_later(after, self.stop, error) for after, error in limits]
         # Not `create_task`, because the application may have replaced the task factory.
-        self._task = asyncio.Task(SteppedCoroutine(self._main(), self), loop=self._loop)
-        self._task.add_done_callback(self._end)
+        main = asyncio.Task(SteppedCoroutine(self._main(), self), loop=self._loop)
+        main.add_done_callback(self._end_children)
+        self._tasks.add(main)
         if self._reason is not None:
-            self._task.cancel()
+            self._cancel(self._reason)
 
     async def _main(self) -> None:
         try:
@@ -302,40 +422,53 @@ class AsyncRun(Executor):
         except BaseException as error:  # noqa: BLE001  the task's thread raises it
             self._error = error
 
-    def _cancel(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
+    def _cancel(self, reason: BaseException) -> None:
+        for task in self._tasks:
+            task.cancel()
+        is_final = reason is self._hard_limit or isinstance(reason, RunTerminated)
+        if is_final and self._tasks and not self._is_insisting:
+            self._is_insisting = True
+            repeats = round((GIVE_UP_S - CLEANUP_S) / REPEAT_S)
+            self._timers.append(self._loop.call_later(CLEANUP_S, self._cancel_again, repeats))
 
-    def _end(self, _: object) -> None:
+    def _cancel_again(self, repeats: int) -> None:
+        self._is_forced = True
+        children = self._scope.children
+        tasks = {*self._tasks, *children.pending(), *children.cleanups()}
+        if repeats == 0:
+            self.dropped = [each.get_coro() for each in tasks]
+            self._end()
+            return
+        for task in tasks:
+            task.cancel()
+        self._timers.append(self._loop.call_later(REPEAT_S, self._cancel_again, repeats - 1))
+
+    def _end_children(self, main: asyncio.Task[None]) -> None:
+        """Cancel the asyncio tasks that the coroutine has left behind, and wait for them."""
+        if self.dropped:
+            return
+        self.coroutine.close()  # it may not have started
+        if self._scope.has_children:
+            children = self._scope.children
+            left = children.pending() if self._is_insisting else children.abandoned()
+            for task in left:
+                task.cancel()
+            for task in left + (children.cleanups() if self._is_insisting else []):
+                task.add_done_callback(self._forget)
+                self._tasks.add(task)
+        self._forget(main)
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        if not (self._tasks or self.dropped):
+            self._end()
+
+    def _end(self) -> None:
         for timer in self._timers:
             timer.cancel()
-        self.coroutine.close()  # it may not have started
-        self.caller, self._task, self._timers = None, None, []  # they refer to the run's context
+        self.caller, self._tasks, self._timers = None, set(), []  # they refer to the run's context
+        self._scope.close()
         self._calls.put(None)
-
-
-def _errors_in(error: Any) -> list[BaseException]:
-    if any(kind.__name__ == "BaseExceptionGroup" for kind in type(error).__mro__):  # or a backport
-        return [each for inner in error.exceptions for each in _errors_in(inner)]
-    return [error]
-
-
-def _for_celery(raised: BaseException) -> BaseException:
-    """Return the exception that tells Celery what has happened. It cannot match or store groups."""
-    errors = _errors_in(raised)
-    error = next((each for each in errors if isinstance(each, TaskPredicate)), errors[0])
-    if len(errors) > 1:
-        logger.warning(
-            "An async task raised %d errors, and reports one", len(errors), exc_info=raised
-        )
-    task = get_current_worker_task()
-    if task and isinstance(error, Retry) and error.sig is None and error.when is None:
-        unsent = RuntimeError(
-            f"the retry of task {task.name} was not sent. `retry()` needs the task's request, "
-            "which other threads lack: use `await raftmq.aio.run_sync(self.retry)`"
-        )
-        return unsent.with_traceback(error.__traceback__)
-    return error
 
 
 def is_async(task: Any) -> bool:

@@ -6,10 +6,14 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import Any, Final
 
-from kombu_transport.runtime.async_runs import AsyncRun, Process, SteppedCoroutine, is_async, run_of
-
-BLOCKED_S: Final = 1.0
-"""Duration of a step from which the other runs count as waiting for it."""
+from kombu_transport.runtime.async_runs import (
+    BLOCKED_S,
+    AsyncRun,
+    Process,
+    SteppedCoroutine,
+    is_async,
+    run_of,
+)
 
 STEP_CODE: Final = SteppedCoroutine.step.__code__
 

@@ -30,7 +30,8 @@ READ_BY_CALLER = [
     "kombu_transport/results/awaiting.py: ThreadPoolExecutor",
     "kombu_transport/results/awaiting.py: ensure_future",
     "kombu_transport/runtime/async_resources.py: run_coroutine_threadsafe",
-    "kombu_transport/runtime/async_runs.py: ThreadPoolExecutor",
+    "kombu_transport/runtime/async_runs.py: create_task",
+    "kombu_transport/runtime/async_scopes.py: ThreadPoolExecutor",
 ]
 """The tasks and executors whose results, and therefore errors, are read where they are started."""
 

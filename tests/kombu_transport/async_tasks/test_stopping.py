@@ -10,7 +10,7 @@ import pytest
 from celery.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
 
 from broker.client import Client, TaskFilter
-from tests.end_to_end.operations import error_of, run
+from tests.end_to_end.operations import run
 from tests.kombu_transport.async_tasks.deployment import WAIT_S, Deployment
 from tests.kombu_transport.lifecycle.backends import backend_settings
 from tests.support.cluster import eventually
@@ -129,17 +129,25 @@ def test_terminated_pool_process_exits_although_its_loop_is_blocked(deployment):
     eventually(lambda: not psutil.pid_exists(process), WAIT_S, "the process to exit")
 
 
-def test_coroutine_that_ignores_its_cancellation_is_hung_and_not_finished(single, deployment):
-    deployment.worker("threads").wait_ready()
-    late = deployment.start("ignore_cancellation", time_limit=0.5, soft_time_limit=0.6)
-    eventually(lambda: late.id in hung_warnings(single), WAIT_S, "a warning")
+@pytest.mark.parametrize("pool", ["threads", long_case("solo")])
+def test_coroutine_that_ignores_its_cancellation_loses_its_slot(single, deployment, pool):
+    deployment.worker(pool).wait_ready()
+    late = deployment.start("ignore_cancellation", time_limit=0.5, soft_time_limit=0.2)
     revoked = deployment.start("ignore_cancellation")
-    assert "has not ended" in error_of(single, f"task terminate {revoked.id} --yes")
-    assert (late.state, states_of(single, late), states_of(single, revoked)) == ("PENDING", [], [])
-    deployment.release()
+    assert run(single, f"task terminate {revoked.id} --yes").startswith("terminated wait")
     with pytest.raises(TimeLimitExceeded):
-        late.get(WAIT_S)
-    assert_revoked(single, deployment, revoked)
+        late.get(SOON_S)
+    with pytest.raises(TaskRevokedError):
+        revoked.get(SOON_S)
+    eventually(lambda: states_of(single, revoked) == ["revoked"], WAIT_S, "one revoked run")
+
+
+def test_coroutine_that_ignores_its_soft_limit_is_hung(single, deployment):
+    deployment.worker("threads").wait_ready()
+    late = deployment.start("ignore_cancellation", soft_time_limit=0.2)
+    eventually(lambda: late.id in hung_warnings(single), WAIT_S, "a warning")
+    deployment.release()
+    assert late.get(WAIT_S) is None
 
 
 @pytest.mark.parametrize("pool", ["threads", "prefork", long_case("solo")])

@@ -1,0 +1,194 @@
+"""Tests that a hard time limit or a termination ends a run, whatever its coroutine does."""
+
+import asyncio
+import queue
+import socket
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+from asgiref.sync import sync_to_async
+from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
+
+from kombu_transport.runtime import async_runs
+from kombu_transport.runtime.async_runs import CURRENT_RUN, AsyncRun, Process, RunTerminated
+from kombu_transport.runtime.interrupts import prepare_interrupts
+from raftmq.aio import run_sync
+from tests.support.cluster import eventually
+
+WAIT_S = 20
+FOREVER_S = 2 * WAIT_S
+
+
+@pytest.fixture(autouse=True)
+def short_cleanup(monkeypatch):
+    prepare_interrupts()
+    times = {"CLEANUP_S": 0.05, "GIVE_UP_S": 0.15, "REPEAT_S": 0.01, "BLOCKED_S": 0.03}
+    for name, seconds in times.items():
+        monkeypatch.setattr(async_runs, name, seconds)
+
+
+def outcome_of(coroutine, limits=None):
+    """Run a coroutine for a thread other than the main one, as the threads pool does."""
+    threads = ThreadPoolExecutor(1)
+    limits = [(0.05, TimeLimitExceeded())] if limits is None else limits
+    error = threads.submit(lambda: AsyncRun(coroutine).wait(limits)).exception(WAIT_S)
+    threads.shutdown()
+    return type(error)
+
+
+async def hang_in_cleanup():
+    try:
+        await asyncio.sleep(FOREVER_S)
+    finally:
+        await asyncio.sleep(FOREVER_S)
+
+
+async def poll(rounds):
+    while True:
+        with suppress(BaseException):
+            await asyncio.sleep(0.01)
+        rounds.append(None)
+
+
+async def poll_in_group(rounds):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(poll(rounds))
+
+
+async def leave_polling_child(rounds):
+    asyncio.create_task(poll(rounds))  # noqa: RUF006
+    await asyncio.sleep(0)
+
+
+def test_cleanup_that_hangs_is_canceled_again_and_releases_what_it_holds():
+    shared = asyncio.Lock()
+
+    async def body():
+        async with shared:
+            await hang_in_cleanup()
+
+    assert outcome_of(body()) is TimeLimitExceeded
+    eventually(lambda: not shared.locked(), WAIT_S, "the release")
+
+
+@pytest.mark.parametrize("body", [poll, poll_in_group, leave_polling_child])
+@pytest.mark.parametrize("cause", [TimeLimitExceeded, RunTerminated])
+def test_coroutine_that_ignores_cancellations_is_dropped(body, cause):
+    rounds, runs = [], set()
+
+    async def main():
+        runs.add(CURRENT_RUN.get())
+        if cause is RunTerminated:
+            asyncio.get_running_loop().call_later(0.05, CURRENT_RUN.get().stop, RunTerminated())
+        await body(rounds)
+
+    def is_running():
+        tasks = asyncio.all_tasks(Process.loop)
+        return any(each.get_context().get(CURRENT_RUN) in runs for each in tasks)
+
+    assert outcome_of(main(), [] if cause is RunTerminated else None) is cause
+    eventually(lambda: not is_running(), WAIT_S, "its asyncio tasks to end")
+    assert rounds and not Process.watched
+
+
+def test_soft_limit_waits_for_the_cleanup():
+    cleaned = []
+
+    async def body():
+        try:
+            await asyncio.sleep(FOREVER_S)
+        finally:
+            await run_sync(time.sleep, 0.3)
+            cleaned.append(True)
+
+    assert outcome_of(body(), [(0.01, SoftTimeLimitExceeded())]) is SoftTimeLimitExceeded
+    assert cleaned
+
+
+def receive():
+    near, far = socket.socketpair()
+    with near, far:
+        near.settimeout(FOREVER_S)
+        near.recv(1)
+
+
+def compute():
+    until = time.monotonic() + FOREVER_S
+    while time.monotonic() < until:
+        pass
+
+
+def wait_twice():
+    with suppress(BaseException):
+        time.sleep(FOREVER_S)
+    queue.Queue().get(timeout=FOREVER_S)
+
+
+async def directly(call):
+    call()
+
+
+async def in_anyio(call):
+    await pytest.importorskip("anyio").to_thread.run_sync(call)
+
+
+async def in_asgiref(call):
+    await sync_to_async(call)()
+
+
+@pytest.mark.parametrize(
+    ("way", "block"),
+    [
+        *((way, receive) for way in (run_sync, asyncio.to_thread, in_anyio, in_asgiref, directly)),
+        (run_sync, compute),
+        (run_sync, wait_twice),
+    ],
+)
+def test_blocking_call_is_interrupted(monkeypatch, way, block):
+    monkeypatch.setattr(async_runs, "GIVE_UP_S", FOREVER_S)
+    ended = []
+
+    def call():
+        try:
+            block()
+        finally:
+            ended.append(True)
+
+    assert outcome_of(way(call), [(0.2, TimeLimitExceeded())]) is TimeLimitExceeded
+    assert ended
+
+
+@pytest.mark.parametrize("way", [asyncio.to_thread, in_anyio])
+@pytest.mark.parametrize("has_returned", [False, True])
+def test_run_ends_without_a_call_that_cannot_be_interrupted(way, has_returned):
+    taken = threading.Lock()
+
+    async def body():
+        async with asyncio.timeout(0.02 if has_returned else None):
+            await way(lambda: taken.acquire(timeout=FOREVER_S))
+
+    with taken:
+        assert outcome_of(body(), [(0.2, TimeLimitExceeded())]) is TimeLimitExceeded
+
+
+def test_run_ends_while_another_one_blocks_the_loop():
+    is_blocking, may_continue = threading.Event(), threading.Event()
+
+    def block():
+        is_blocking.set()
+        return may_continue.wait(FOREVER_S)
+
+    async def culprit():
+        return block()
+
+    with ThreadPoolExecutor(1) as threads:
+        blocking = threads.submit(lambda: AsyncRun(culprit()).wait([]))
+        is_blocking.wait(WAIT_S)
+        try:
+            assert outcome_of(asyncio.sleep(0)) is TimeLimitExceeded
+        finally:
+            may_continue.set()
+        assert blocking.result() is True
