@@ -14,6 +14,7 @@ the task's thread, so a third thread watches the time:
     at the deadline    the coroutine is canceled
     after `CLEANUP_S`  it is canceled again and again, and code that blocks is interrupted
     after `GIVE_UP_S`  the run ends, and a coroutine that remains is never resumed normally
+    after `STUCK_S`    the worker replaces the task's thread, if that has still not returned
 """
 
 import _thread
@@ -64,6 +65,8 @@ CLEANUP_S: Final = 3.0
 """Time for which a coroutine can clean up undisturbed after a hard time limit or a termination."""
 GIVE_UP_S: Final = 4.0
 """Time after either at which the run ends without its coroutine and its calls in other threads."""
+STUCK_S: Final = 5.0
+"""Time after either from which the task's own thread counts as impossible to interrupt."""
 REPEAT_S: Final = 0.1
 """Interval between the cancellations and interrupts after `CLEANUP_S`."""
 LAST_THROWS: Final = 5
@@ -98,6 +101,7 @@ class Process:
     step: CoroutineStep | None = None
     runs: ClassVar[dict[int, AsyncRun]] = {}  #: by the `id` of a worker's message properties
     watched: ClassVar[set[AsyncRun]] = set()  #: those with a deadline
+    replace_thread: ClassVar[Callable[[AsyncRun], bool] | None] = None  #: set by a worker
     _is_unwatched = True
     _wakeups: SimpleQueue[None] = SimpleQueue()  #: for the thread that watches them
     _lock = threading.Lock()
@@ -224,8 +228,9 @@ class AsyncRun(Executor):
         self.caller: CallerState | None = CallerState()  #: None once the run has ended
         self.stopped_at: float | None = None
         self.deadline = inf  #: the time of the hard limit or the termination
+        self.limit_s: float | None = None  #: the hard time limit
         self.dropped: list[object] = []  #: the coroutines that no cancellation has ended
-        self._tenant, self._thread = selected_tenant(), thread_ids()[0]
+        self._tenant, self.thread = selected_tenant(), thread_ids()[0]
         self._loop = _started_loop()
         self.caller.identify_threads_by(_stack_key)
         module = getattr(self.caller.tasks[-1][0], "__module__", "") if self.caller.tasks else ""
@@ -237,6 +242,9 @@ class AsyncRun(Executor):
         self._reason: BaseException | None = None  #: why the coroutine was canceled
         self._hard_limit: Exception | None = None
         self._is_forced = self._has_given_up = self._is_insisting = False
+        self._is_stuck = self._is_replaced = False
+        self._ending = threading.Lock()  #: keeps the thread in the run while it is being replaced
+        self._inner_runs: set[AsyncRun] = set()  #: those that its blocking calls are waiting for
         self._exits_at: float | None = None
         self._value: Any = None
         self._error: BaseException | None = asyncio.CancelledError()  # if it never starts
@@ -250,18 +258,25 @@ class AsyncRun(Executor):
         if request is not None:
             vars(request).setdefault(OWN_THREAD, get_ident())
         is_outermost = Process.runs.setdefault(id(properties), self) is self
+        siblings = set() if (outer := CURRENT_RUN.get()) is None else outer._inner_runs
         try:
+            siblings.add(self)
             for after, error in limits:
                 if not isinstance(error, SoftTimeLimitExceeded):
-                    self._hard_limit = error
+                    self.limit_s, self._hard_limit = after, error
                     self._set_deadline(time.monotonic() + after)
             if _IS_TERMINATED in properties:
                 self.stop(RunTerminated())
             self._loop.call_soon_threadsafe(self._start, limits)
             with forgetting_loop():
                 self._serve_until_ended()
+            with self._ending:
+                self._is_stuck = False
+                if self._is_replaced:
+                    raise RunTerminated
             return self._outcome()
         finally:
+            siblings.discard(self)
             if is_outermost:
                 Process.runs.pop(id(properties), None)
             if self.caller is not None and not self.is_terminated:
@@ -337,6 +352,9 @@ class AsyncRun(Executor):
             self._reason, self.stopped_at = reason, self.stopped_at or time.monotonic()
         if isinstance(reason, RunTerminated):
             self._set_deadline(time.monotonic())
+        if isinstance(reason, RunTerminated) or reason is self._hard_limit:
+            for inner in tuple(self._inner_runs):
+                inner.stop(RunTerminated())
         self._loop.call_soon_threadsafe(self._cancel, reason)
 
     def _set_deadline(self, deadline: float) -> None:
@@ -359,7 +377,15 @@ class AsyncRun(Executor):
         elif now >= self.deadline + GIVE_UP_S and not self._has_given_up:
             self._has_given_up, self.caller = True, None
             self._calls.put(None)
+        elif now >= self.deadline + STUCK_S and [self.thread] in blocking and not self._is_stuck:
+            self._is_stuck = True
+            start_thread(self._replace_thread, "raftmq-async-stuck")  # it may wait for the broker
         return blocking
+
+    def _replace_thread(self) -> None:
+        with self._ending:
+            if self._is_stuck and Process.replace_thread is not None:
+                self._is_replaced = Process.replace_thread(self)
 
     def wrap_coroutine(self, coroutine: Any) -> SteppedCoroutine:
         return SteppedCoroutine(coroutine, self)
@@ -390,7 +416,7 @@ class AsyncRun(Executor):
     def submit[T](self, call: Callable[..., T], /, *args: Any, **options: Any) -> Future[T]:
         if self.caller is None:
             raise RuntimeError("the task has ended, so its thread runs no more calls")
-        if thread_ids()[0] == self._thread:
+        if thread_ids()[0] == self.thread:
             raise RuntimeError("a task's thread cannot wait for a call in that same thread")
         future: Future[Any] = Future()
         self._calls.put((future, partial(call, *args, **options)))

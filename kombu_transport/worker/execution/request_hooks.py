@@ -13,6 +13,7 @@ from kombu.utils.imports import symbol_by_name
 from broker.errors import RaftMQError
 from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.internals import TRACKING
+from kombu_transport.runtime.async_runs import Process
 from kombu_transport.runtime.run_states import Event
 from kombu_transport.turned_off import turn_off
 from kombu_transport.worker.deploys.checkpoints import (
@@ -23,6 +24,7 @@ from kombu_transport.worker.deploys.checkpoints import (
 from kombu_transport.worker.execution import runs
 from kombu_transport.worker.execution.lifecycle import Lifecycle
 from kombu_transport.worker.execution.request import TrackedRequest
+from kombu_transport.worker.execution.stuck_threads import replace_thread
 from kombu_transport.worker.settlement import report
 
 _NO_BODY: Final[tuple[Any, ...]] = ((), {}, {})
@@ -64,6 +66,7 @@ def gating_starts(on_task_request: Callable[..., Any], _: object) -> Callable[..
 def observing_runs(apply_async: Callable[..., Any], consumer: Any) -> Callable[..., Any]:
     """Wrap a pool's `apply_async` so that a request is notified no matter how its run ends."""
     lifecycle: Lifecycle = consumer.raftmq
+    Process.replace_thread = replace_thread
 
     def apply_observed(target: Any, *args: Any, **options: Any) -> Any:
         request = getattr(options.get("callback"), "__self__", None)

@@ -3,6 +3,7 @@
 import asyncio
 import ctypes
 import os
+import threading
 import time
 from functools import partial
 
@@ -59,6 +60,26 @@ async def ignore_cancellation():
             await asyncio.sleep(0.05)
         except asyncio.CancelledError:
             continue
+
+
+async def wait_for_lock():
+    """Nothing interrupts the wait for a plain lock."""
+    taken = threading.Lock()
+    taken.acquire()
+
+    def unlock():
+        while not is_released():
+            time.sleep(0.05)
+        taken.release()
+
+    def lock():
+        try:
+            taken.acquire()
+        finally:
+            note(wait.request.id, f"thread-{threading.get_native_id()}")
+
+    threading.Thread(target=unlock, daemon=True).start()
+    await run_sync(lock)
 
 
 async def retry_when_canceled():

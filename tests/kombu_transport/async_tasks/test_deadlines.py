@@ -94,6 +94,14 @@ def test_coroutine_that_ignores_cancellations_is_dropped(body, cause):
     assert rounds and not Process.watched
 
 
+@pytest.mark.parametrize("way", [run_sync, asyncio.to_thread])
+def test_hard_limit_stops_an_async_task_that_the_task_has_called(way):
+    inner = hang_in_cleanup()
+    call = way(lambda: AsyncRun(inner).wait([]))
+    assert outcome_of(call, [(0.2, TimeLimitExceeded())]) is TimeLimitExceeded
+    eventually(lambda: inner.cr_frame is None, WAIT_S, "the inner coroutine to end")
+
+
 def test_soft_limit_waits_for_the_cleanup():
     cleaned = []
 

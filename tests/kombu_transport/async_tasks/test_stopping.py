@@ -142,6 +142,35 @@ def test_coroutine_that_ignores_its_cancellation_loses_its_slot(single, deployme
     eventually(lambda: states_of(single, revoked) == ["revoked"], WAIT_S, "one revoked run")
 
 
+def test_thread_that_cannot_be_interrupted_is_replaced_until_it_returns(single, deployment):
+    worker = deployment.worker("threads", "--concurrency=2")
+    worker.wait_ready()
+    late, revoked = (deployment.start("wait_for_lock", time_limit=each) for each in (0.2, None))
+    revoked.revoke(terminate=True)
+    queued = [deployment.app.send_task("wait") for _ in range(2)]
+    with pytest.raises(TimeLimitExceeded):
+        late.get(WAIT_S)
+    assert_revoked(single, deployment, revoked)
+    for each in queued:
+        deployment.wait_for(each.id, "started")
+
+    def have_exited():
+        threads = {f"thread-{each.id}" for each in psutil.Process(worker.process.pid).threads()}
+        last = {deployment.events(each.id)[-1] for each in (late, revoked)}
+        return "cleaned" not in last and not last & threads
+
+    deployment.release()
+    eventually(have_exited, WAIT_S, "the stuck threads to exit")
+    for each in queued:
+        each.revoke(terminate=True)
+        assert_revoked(single, deployment, each)
+    worker.process.terminate()
+    assert worker.process.wait(WAIT_S) == 0
+    assert (states_of(single, late), states_of(single, revoked)) == (["failure"], ["revoked"])
+    assert deployment.app.AsyncResult(late.id).result.args == (0.2,)
+    assert single.queue(deployment.queue).ready == 0
+
+
 def test_coroutine_that_ignores_its_soft_limit_is_hung(single, deployment):
     deployment.worker("threads").wait_ready()
     late = deployment.start("ignore_cancellation", soft_time_limit=0.2)
