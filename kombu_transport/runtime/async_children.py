@@ -18,7 +18,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
 RECHECK_S: Final = 1.0
-"""Interval at which a task that has outlived its run is checked for references again."""
+"""Time after which a task that has outlived its run is checked for references. It then doubles."""
 
 _LIBRARIES: Final = tuple({sysconfig.get_path(each) for each in ("stdlib", "purelib", "platlib")})
 _HIDING_TASKS: Final = ("gather", "_AsCompletedIterator.__init__")
@@ -39,7 +39,7 @@ class Children:
     def add(self, task: asyncio.Task[Any], frame: FrameType | None) -> None:
         """Record a task according to the frame that has created it."""
         is_hidden = False
-        while frame is not None and _package_of(frame) == "asyncio":
+        while frame is not None and _acts_for_caller(frame):
             if frame.f_code.co_name == "shield":
                 self._cleanups.add(task)
                 return
@@ -70,13 +70,16 @@ class Children:
                 found.append(task)
         return found
 
-    def cancel_when_abandoned(self, loop: asyncio.AbstractEventLoop) -> None:
+    def cancel_when_abandoned(self, loop: asyncio.AbstractEventLoop, checks: int = 0) -> None:
         """Cancel each remaining task once a traceback or a call in progress no longer holds it."""
         for task in self.abandoned():
             del self._is_hidden[task]
             task.cancel()
         if not all(each.done() for each in self._is_hidden):
-            loop.call_later(RECHECK_S, self.cancel_when_abandoned, loop, context=Context())
+            delay_s = RECHECK_S * 2 ** min(checks, 6)
+            loop.call_later(
+                delay_s, self.cancel_when_abandoned, loop, checks + 1, context=Context()
+            )
 
 
 def _unshared(tasks: Iterable[asyncio.Task[Any]]) -> list[asyncio.Task[Any]]:
@@ -93,6 +96,12 @@ def _run_of(task: Any) -> object:
 
 def _package_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+def _acts_for_caller(frame: FrameType) -> bool:
+    package = _package_of(frame)
+    is_group = package == "anyio" and frame.f_code.co_qualname.startswith("TaskGroup.")
+    return is_group or package == "asyncio"
 
 
 def _is_library(frame: FrameType, own_package: str) -> bool:

@@ -140,6 +140,7 @@ def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
         # AnyIO ends its worker processes with the main task, and would otherwise pick a run's.
         if root is None or root.done():
             root = asyncio.Task(asyncio.Event().wait(), loop=loop, context=Context())
+            vars(loop)["raftmq_root"] = root  # a forked child must not finalize it
         with suppress(SystemExit, KeyboardInterrupt, RuntimeError, asyncio.CancelledError):
             loop.run_until_complete(root)
 

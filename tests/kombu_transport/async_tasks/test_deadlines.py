@@ -58,6 +58,11 @@ async def poll_in_group(rounds):
         group.create_task(poll(rounds))
 
 
+async def poll_in_anyio(rounds):
+    async with pytest.importorskip("anyio").create_task_group() as group:
+        group.start_soon(poll, rounds)
+
+
 async def leave_polling_child(rounds):
     asyncio.create_task(poll(rounds))  # noqa: RUF006
     await asyncio.sleep(0)
@@ -74,7 +79,7 @@ def test_cleanup_that_hangs_is_canceled_again_and_releases_what_it_holds():
     eventually(lambda: not shared.locked(), WAIT_S, "the release")
 
 
-@pytest.mark.parametrize("body", [poll, poll_in_group, leave_polling_child])
+@pytest.mark.parametrize("body", [poll, poll_in_group, poll_in_anyio, leave_polling_child])
 @pytest.mark.parametrize("cause", [TimeLimitExceeded, RunTerminated])
 def test_coroutine_that_ignores_cancellations_is_dropped(body, cause):
     rounds, runs = [], set()

@@ -138,6 +138,29 @@ def test_sync_to_async_has_the_request_if_the_task_imports_it():
     assert output == "own MainThread\n"
 
 
+UVLOOP = """
+import asyncio, uvloop
+from celery import Celery
+from raftmq import async_task
+
+asyncio.new_event_loop = uvloop.new_event_loop  # as its policy does
+
+@Celery().task(bind=True)
+@async_task
+async def read(self):
+    [id] = await asyncio.gather(asyncio.to_thread(lambda: self.request.id))
+    return type(asyncio.get_running_loop()).__module__, id, len(asyncio.all_tasks())
+
+print(*read.apply(task_id="own").get())
+"""
+
+
+def test_application_can_choose_uvloop():
+    command = [sys.executable, "-c", UVLOOP]
+    output = subprocess.check_output(command, env=python_environment(), text=True, timeout=60)
+    assert output == "uvloop own 1\n"
+
+
 @pytest.mark.slow
 def test_worker_processes_of_anyio_outlive_the_task_that_started_them(task, anyio):
     @task
