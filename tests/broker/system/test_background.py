@@ -24,14 +24,15 @@ READ_BY_CALLER = [
     "broker/http/endpoints.py: create_task",
     "broker/server/startup.py: ensure_future",
     "broker/system/futures.py: create_task",
+    "broker/testing/celery_worker.py: ThreadPoolExecutor",
     "kombu_transport/aio.py: ensure_future",
     "kombu_transport/app/singleton.py: run_coroutine_threadsafe",
     "kombu_transport/declaring.py: ThreadPoolExecutor",
     "kombu_transport/results/awaiting.py: ThreadPoolExecutor",
     "kombu_transport/results/awaiting.py: ensure_future",
     "kombu_transport/runtime/async_resources.py: run_coroutine_threadsafe",
-    "kombu_transport/runtime/async_runs.py: create_task",
     "kombu_transport/runtime/async_scopes.py: ThreadPoolExecutor",
+    "kombu_transport/worker/bootsteps/arguments.py: ThreadPoolExecutor",
 ]
 """The tasks and executors whose results, and therefore errors, are read where they are started."""
 
