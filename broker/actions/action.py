@@ -134,6 +134,9 @@ class Action(ActionDefinition, kw_only=True):
         """Preview the action without changing anything, or return None if it has no dry run."""
         return None
 
+    def rehearse(self, client: Client) -> None:
+        """In a dry run, raise the rejections of `act` that `plan` does not come across."""
+
     def act(self, client: Client) -> Any:
         """Perform the action and return the body of the HTTP response."""
         raise NotImplementedError

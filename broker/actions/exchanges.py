@@ -18,6 +18,7 @@ from broker.core.metadata.routing import PREDECLARED
 from broker.tables import Columns, format_item_table, kind_text, pairs
 from broker.wire.access import Role
 from broker.wire.status import ExchangeStatus
+lazy from broker.actions.rehearsal import Rehearsal
 lazy from broker.client import Client
 
 EXCHANGE: Final = "/exchanges/{vhost}/{name}"
@@ -98,6 +99,9 @@ class DeleteExchange(Action):
     def plan(self, client: Client) -> Plan:
         client.declare_exchange(self.name, passive=True)  # fail on a mistyped name
         return Plan(f"delete exchange '{self.name}' and its bindings", {"exchange": self.name})
+
+    def rehearse(self, client: Client) -> None:
+        Rehearsal(client).delete_exchange(self.name)
 
     def act(self, client: Client) -> DoneView:
         client.declare_exchange(self.name, passive=True)

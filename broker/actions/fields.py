@@ -5,14 +5,18 @@ and `Annotated[bool, ONLY_HTTP]` leaves a field out of the command.
 """
 
 from collections.abc import Mapping
-from typing import Annotated, Any, Final, NamedTuple, get_args
+from functools import cache
+from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin
 
+import msgspec
 from msgspec import Meta
 
 from broker.errors import ConfigError
+from broker.wire.task_ends import MESSAGE_MAX
 
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 Name = Annotated[str, Meta(max_length=255)]
+SearchText = Annotated[str, Meta(max_length=MESSAGE_MAX)]
 Priority = Annotated[int, Meta(ge=0, le=9)]
 
 TEXT_CHARS_MAX: Final = 4096
@@ -20,14 +24,34 @@ TEXT_CHARS_MAX: Final = 4096
 _JSON_FIELDS: Final = ("args", "kwargs", "options")  #: limited by the size of a schedule entry
 
 
-def check_lengths(given: Mapping[str, Any]) -> None:
-    """Raise `ConfigError` for an overlong parameter, before an action parses or searches for it."""
-    for name, value in given.items():
+def check_lengths(
+    kind: type[msgspec.Struct], given: Mapping[str, Any], labels: Mapping[str, str]
+) -> None:
+    """Raise `ConfigError` for an overlong parameter, before an action parses or searches for it.
+
+    Args:
+        given: The values, by the names of the fields of `kind`.
+        labels: What the caller's interface calls each field, such as `--text`.
+    """
+    for name, most in _lengths_max(kind).items():
+        value = given.get(name)
         for each in value if isinstance(value, tuple | list) else (value,):
-            if isinstance(each, str) and len(each) > TEXT_CHARS_MAX and name not in _JSON_FIELDS:
+            if isinstance(each, str) and len(each) > most:
                 raise ConfigError(
-                    f"{name} has {len(each):,} characters; none may exceed {TEXT_CHARS_MAX:,}"
+                    f"{labels[name]} has {len(each):,} characters; the limit is {most:,}"
                 )
+
+
+@cache
+def _lengths_max(kind: type[msgspec.Struct]) -> dict[str, int]:
+    found = {}
+    for field in msgspec.structs.fields(kind):
+        base, meta, _ = split_annotation(field.type)
+        if get_origin(base) is tuple:
+            meta = split_annotation(get_args(base)[0]).meta
+        if field.name not in _JSON_FIELDS:
+            found[field.name] = meta.max_length or TEXT_CHARS_MAX
+    return found
 
 
 class InCommand(NamedTuple):

@@ -34,20 +34,23 @@ class NodeChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     node: str
     address: str = ""  #: host:port for peer connections; used only by `add`
     promote: bool = False  #: promote the node when it has caught up; used only by `add`
+    dry_run: bool = False  #: only validate the change
 
 
-class ReplicaChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ReplicaChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A request to change the replication factor."""
 
     replicas: ReplicaCount  #: number of replicas of each shard
+    dry_run: bool = False  #: only validate the change
 
 
-class LeaderChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class LeaderChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A request to change shard leadership."""
 
     node: str = ""  #: required, except for `rebalance` and `finalize`
     shards: tuple[Annotated[int, Meta(ge=0)], ...] = ()
     """Used only by `transfer`. Empty means every shard of which the node has a replica."""
+    dry_run: bool = False  #: only validate the change
 
 
 class NodePlan(NamedTuple):

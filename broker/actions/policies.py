@@ -12,6 +12,7 @@ from broker.tables import Columns, format_item_table, pairs
 from broker.wire.access import Role
 from broker.wire.base import convert_struct
 from broker.wire.status import PolicyStatus, printable
+lazy from broker.actions.rehearsal import Rehearsal, require_capacity
 lazy from broker.client import Client
 
 POLICY: Final = "/policies/{vhost}/{name}"
@@ -81,11 +82,7 @@ class SetPolicy(Action):
 
     name: str
     pattern: Annotated[
-        str,
-        Meta(
-            max_length=1024,
-            description="A regular expression that may match any part of a name.",
-        ),
+        str, Meta(description="A regular expression that may match any part of a name.")
     ]
     settings: Settings
     apply_to: Annotated[
@@ -112,6 +109,13 @@ class SetPolicy(Action):
             text += f" ({' '.join(notes)})"
         shown = {"policy": self.name, "drops_from": losing, **_json_fields(_result(effects))}
         return Plan(text, shown, is_harmless=not losing)
+
+    def rehearse(self, client: Client) -> None:
+        existing = {(each.vhost, each.name) for each in client.policies()}
+        rehearsal = Rehearsal(client)
+        rehearsal.set_policy(self.name, self.pattern, self.settings, self.apply_to, self.priority)
+        if (client.address.vhost, self.name) not in existing:
+            require_capacity(rehearsal.allowance, {"policies_max": 1})
 
     def act(self, client: Client) -> PolicySetView:
         # Predict the effects first. If that query failed after the policy was stored, the error

@@ -9,7 +9,7 @@ from broker.actions.action import Action, Arguments, CheckedView, DoneView, Plan
 from broker.actions.fields import ONLY_HTTP
 from broker.actions.queues_as_text import queue_text
 from broker.actions.shell_words import command_line
-from broker.errors import ConfigError, NotFound, RaftMQError
+from broker.errors import ConfigError, NotFound, PreconditionFailed, RaftMQError, ResourceLocked
 from broker.wire.access import Role
 from broker.wire.base import displayable_table, equivalent
 from broker.wire.rate_spellings import with_canonical_rates
@@ -42,6 +42,12 @@ def queue_status(client: Client, name: str) -> QueueStatus:
         return found[0]
     vhost = client.address.vhost
     raise NotFound(f"there is no queue '{name}' in virtual host '{vhost}'")
+
+
+def _changeable_status(client: Client, name: str) -> QueueStatus:
+    if (seen := queue_status(client, name)).exclusive:
+        raise ResourceLocked(f"queue '{name}' is exclusive to another session")
+    return seen
 
 
 class ShowQueue(ReadAction):
@@ -145,6 +151,15 @@ class DeleteQueue(Action):
         with_what = f"{count_text(inside, 'message')} and {seen.consumers:,} consumers"
         return Plan(f"delete queue '{self.name}' with {with_what}", {"messages": inside})
 
+    def rehearse(self, client: Client) -> None:
+        seen = _changeable_status(client, self.name)
+        if self.if_unused and seen.consumers:
+            consumers = count_text(seen.consumers, "consumer")
+            raise PreconditionFailed(f"the queue is still in use by {consumers}")
+        if self.if_empty and (count := seen.ready + seen.scheduled + seen.parked):
+            messages = count_text(count, "message")
+            raise PreconditionFailed(f"the queue is not empty: it has {messages}")
+
     def act(self, client: Client) -> Removed:
         client.declare_queue(self.name, passive=True)  # fail on a mistyped name
         return Removed(
@@ -178,6 +193,9 @@ class PauseQueue(Action):
             f"pause queue '{self.name}'", {"paused": queue_status(client, self.name).is_paused}
         )
 
+    def rehearse(self, client: Client) -> None:
+        _changeable_status(client, self.name)
+
     def act(self, client: Client) -> DoneView:
         client.pause_queue(self.name)
         return DoneView()
@@ -210,6 +228,9 @@ class ResumeQueue(Action):
         return Plan(
             f"resume queue '{self.name}'", {"paused": queue_status(client, self.name).is_paused}
         )
+
+    def rehearse(self, client: Client) -> None:
+        _changeable_status(client, self.name)
 
     def act(self, client: Client) -> CheckedView:
         client.resume_queue(self.name)

@@ -3,11 +3,13 @@
 from typing import Final
 
 from broker.actions.action import Action, DoneView, Plan, ReadAction, Report
-from broker.errors import NotFound
+from broker.errors import NotFound, PreconditionFailed
 from broker.tables import Cell, Columns, fields, format_item_table
-from broker.wire.access import Role, UserView
+from broker.wire.access import ALL_VHOSTS, Role, UserView
 from broker.wire.status import timestamp_text
+lazy from broker.actions.rehearsal import read_allowance
 lazy from broker.client import Client
+lazy from broker.core.metadata.users import only_admin_text
 
 USER: Final = "/users/{name}"
 
@@ -87,6 +89,12 @@ class DeleteUser(Action):
     def plan(self, client: Client) -> Plan:
         roles = roles_text(find_user(client, self.name))
         return Plan(f"delete user '{self.name}' ({roles})", {"user": self.name})
+
+    def rehearse(self, client: Client) -> None:
+        admins = [each for each in client.users() if each.grants.get(ALL_VHOSTS) == "admin"]
+        is_last = [each.name for each in admins if each.passwords] == [self.name]
+        if is_last and read_allowance(client).is_restricted:
+            raise PreconditionFailed(only_admin_text(self.name))
 
     def act(self, client: Client) -> DoneView:
         client.delete_user(self.name)

@@ -35,6 +35,7 @@ from broker.cli.progress import ProgressLine
 from broker.cli.terminal import echo
 from broker.errors import AccessRefused
 from broker.escaping import escape_line
+lazy from broker.actions.rehearsal import require_role
 lazy from broker.cli.node_requests import request_any_node
 lazy from broker.client import Client
 
@@ -70,8 +71,9 @@ def _command(action: type[Action], verb: str) -> click.Command:
             given["arguments"] = arguments_from(given["arguments"]) or {}
         if "settings" in given:
             given["settings"] = settings_from(given["settings"])
-        check_lengths(given)
-        wanted = action(**field_names(action, given))
+        given = field_names(action, given)
+        check_lengths(action, given, field_names(action, parameter_labels()))
+        wanted = action(**given)
         if isinstance(wanted, ReadAction):
             show_action(wanted, url, as_json)
         else:
@@ -147,6 +149,8 @@ def run_action(action: Action, url: str, as_json: bool, *, dry_run: bool, yes: b
             print_report(noop, as_json)
             return
         if plan is not None and dry_run:
+            require_role(client, action.role)
+            action.rehearse(client)
             text = (f"would {plan.text}; nothing was changed", *plan.notes, *plan.cautions)
             print_report(Report(text, {**plan.shown, "dry_run": True}), as_json)
             return
@@ -178,6 +182,14 @@ def parameters(action: type[ActionDefinition]) -> list[Decorator]:
     """Return the click arguments and options for an action's fields."""
     made = (_parameter(action, field) for field in msgspec.structs.fields(action))
     return [each for each in made if each is not None]
+
+
+def parameter_labels() -> dict[str, str]:
+    """Return how the help of the running command shows each parameter, by its name in Python."""
+    return {
+        str(each.name): each.opts[0] if isinstance(each, click.Option) else str(each.name).upper()
+        for each in click.get_current_context().command.params
+    }
 
 
 def field_names(action: type[ActionDefinition], given: dict[str, Any]) -> dict[str, Any]:

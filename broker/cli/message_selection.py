@@ -24,6 +24,7 @@ lazy from broker.client import Client
 lazy from broker.client.queues import selection as sel
 lazy from broker.client.queues.removals import RemovalCheck, unfinalized_lines
 lazy from broker.client.queues.selection import Action, ActionResult, Selection, Target
+lazy from broker.client.session.checks import check_name
 lazy from broker.client.tasks.redrive_effects import ObservedAction, observe_change
 lazy from broker.wire.queues import MessageView
 
@@ -130,6 +131,7 @@ def change_messages(
         chosen += [each for each in selection(queue, other, task, older_than, ids) if not each.ids]
     pace, target = per_second(rate), _target(verb, to, exchange, routing_key)
     with connected(url) as client:
+        check_name("--to", to or "")
 
         def observed(*, dry_run: bool) -> ObservedAction:
             return observe_change(

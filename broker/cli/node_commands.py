@@ -44,6 +44,7 @@ def _run(action: NodeAction, url: str, *, dry_run: bool, yes: bool) -> None:
         if plan.table:
             echo(f"{plan.table}\n")
         if dry_run:
+            _validate(action, url)
             echo(f"{plan.text}; nothing was changed")
             return
         if plan.question:
@@ -52,3 +53,13 @@ def _run(action: NodeAction, url: str, *, dry_run: bool, yes: bool) -> None:
             )
     answer = request_any_node(url, action.path, msgspec.json.encode(action.request()))
     echo(msgspec.json.decode(answer, type=dict[str, str])["done"])
+
+
+def _validate(action: NodeAction, url: str) -> None:
+    """Have the leader evaluate the change. A node of 0.5.0 rejects the field, and does nothing."""
+    request = msgspec.structs.replace(action.request(), dry_run=True)
+    try:
+        request_any_node(url, action.path, msgspec.json.encode(request))
+    except click.ClickException as error:
+        if "unknown field `dry_run`" not in error.message:
+            raise

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from broker.core.metadata.policies import ALTERNATE, policy_fault
+from broker.core.metadata.policies import ALTERNATE
 from broker.core.metadata.routing import KINDS, PREDECLARED
 from broker.definitions.arguments import PACKED, pack_arguments, unpack_arguments
 from broker.definitions.rabbitmq_patterns import translate_pattern
@@ -23,10 +23,6 @@ from broker.errors import ConfigError
 from broker.escaping import escape_json
 from broker.system.json_errors import json_fault
 from broker.wire.access import ALL_VHOSTS, ROLES
-from broker.wire.base import convert_struct
-from broker.wire.commands import PolicySet
-from broker.wire.key_limits import limits_error
-from broker.wire.rate_spellings import with_canonical_rates
 from broker.wire.settings import POLICY_SETTINGS, without_unlimited
 lazy from kombu_transport.beat.spellings import upgraded_cron
 
@@ -82,14 +78,6 @@ class PolicyDefinition(
     apply_to: str = "all"
     priority: int = 0
 
-    def error(self) -> str:
-        """Return why a cluster would reject the policy as invalid, or ""."""
-        settings = with_canonical_rates(self.definition)
-        command = convert_struct(
-            PolicySet, self, session=0, seq=0, floor=0, settings=settings, has_limits=True
-        )
-        return limits_error(settings) or policy_fault(command)
-
 
 class UserDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
     """A user in a definitions file."""
@@ -129,6 +117,8 @@ class FileContents(NamedTuple):
 
     definitions: Definitions
     left_out: list[str]  #: unsupported entries and settings, each with the reason
+    unneeded: list[str]  #: likewise, the entries that are no configuration
+    is_from_rabbitmq: bool
 
 
 class InvalidDefinitions(ValueError):
@@ -233,6 +223,7 @@ class _Reader:
     def __init__(self, table: dict[str, Any], vhost: str) -> None:
         self._table, self._vhost = table, vhost
         self._left_out: list[str] = []
+        self._unneeded: list[str] = []
         self._missing: set[tuple[str, str, str]] = set()
         """(kind, virtual host, name) of each skipped exchange and queue."""
 
@@ -251,7 +242,8 @@ class _Reader:
             ],
         )
         self._report_unsupported()
-        return FileContents(definitions, self._left_out)
+        is_from_rabbitmq = not {"rabbit_version", "rabbitmq_version"}.isdisjoint(self._table)
+        return FileContents(definitions, self._left_out, self._unneeded, is_from_rabbitmq)
 
     # --- Entries --------------------------------------------------------------------------
 
@@ -414,7 +406,7 @@ class _Reader:
         for place, entry in self._entries("users"):
             each = self._convert(UserDefinition, place, entry)
             if each.name == _GUEST and _is_guest(entry):
-                self._skip("user 'guest'", "its default password is public")
+                self._unneeded.append("user 'guest': its default password is public")
                 continue
             if entry.get("limits"):
                 self._skip(f"limits of user '{each.name}'", "per-user limits are not supported")

@@ -62,6 +62,7 @@ def endpoint(
     for name in numbers:
         path = path.replace(f"{{{name}}}", rf"{{{name}:\d+}}")
     names = {each.encode_name: each.name for each in told}
+    labels = {each.name: each.encode_name for each in told}
     shared_s = action.shared_s if issubclass(action, ReadAction) else 0.0
     shared = SharedResponses(shared_s) if shared_s else None
 
@@ -69,7 +70,7 @@ def endpoint(
         given = {names.get(name, name): value for name, value in given.items()}
         given |= {name: _NUMBER.read(name, given[name]) for name in numbers}
         given |= {} if body is None else msgspec.structs.asdict(body)
-        check_lengths({each.encode_name: given.get(each.name) for each in told})
+        check_lengths(action, given, labels)
         wanted = action(**given)
         if shared is not None:
             question = client.address.vhost, client.asker.reader, msgspec.json.encode(wanted)
@@ -89,6 +90,7 @@ def endpoint(
         body = Body(
             _body_type(action, sent),
             needed=_required_fields_hint(sent),
+            is_large=any(_is_unbounded(each) for each in sent),
             filters=action.filter_fields,
             is_secret=action.is_secret,
         )
@@ -105,6 +107,12 @@ def endpoint(
         is_summary=issubclass(action, ReadAction) and action.is_summary,
         about=action.help(),
     )
+
+
+def _is_unbounded(field: msgspec.structs.FieldInfo) -> bool:
+    """Return whether a field is a list or a table, which a command takes at any size."""
+    kind = split_annotation(field.type).kind
+    return any(get_origin(each) in (tuple, list, dict) for each in (kind, *get_args(kind)))
 
 
 def _query_field(field: msgspec.structs.FieldInfo) -> Field:

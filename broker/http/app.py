@@ -21,6 +21,7 @@ from functools import partial
 
 from aiohttp import web, web_app
 
+from broker.config import Config
 from broker.http.access import (
     ACCESS,
     PUBLIC_HANDLERS,
@@ -34,7 +35,7 @@ from broker.http.auditing import ACCEPTED_FIELDS, AcceptedFields
 from broker.http.client_pool import ClientPool, own_url
 from broker.http.dashboard import Handler, add_dashboard, serve_dashboard
 from broker.http.dot_segments import unescape_dot_segments
-from broker.http.endpoints import BODY_BYTES_MAX, OPEN
+from broker.http.endpoints import BODY_BYTES_MAX, LARGE_BYTES_MAX, OPEN, large_bytes_max
 from broker.http.known_hosts import KnownHosts
 from broker.http.known_hosts import known_hosts as known_hosts
 from broker.http.malformed_requests import requests_logger
@@ -65,6 +66,7 @@ async def start_web(
     listen: Callable[[Callable[[], asyncio.BaseProtocol]], None] | None = None,
     ca: str | None = None,
     users: UserDirectory | None = None,
+    config: Config | None = None,
 ) -> web.AppRunner:
     """Start the HTTP server on the running event loop.
 
@@ -78,6 +80,7 @@ async def start_web(
         listen: If given, it is called with the protocol factory and no socket is opened.
         ca: CA file for node certificates; "" uses the system CAs and None disables TLS.
         users: The user accounts. None allows every request.
+        config: The node's settings, which limit the size of a request. None uses the defaults.
 
     Returns:
         The runner. Call its `cleanup()` to stop the server.
@@ -87,7 +90,7 @@ async def start_web(
     """
     own_key = users.own_key if users is not None else b""
     made_by = ClientPool(partial(own_url, clients, ca), own_key) if clients else None
-    app = application(engine_view, hosts, made_by, users)
+    app = application(engine_view, hosts, made_by, users, config)
     runner = web.AppRunner(
         app, access_log=None, shutdown_timeout=SHUTDOWN_S, logger=requests_logger()
     )
@@ -109,6 +112,7 @@ def application(
     hosts: KnownHosts | None = None,
     clients: ClientPool | None = None,
     users: UserDirectory | None = None,
+    config: Config | None = None,
 ) -> web.Application:
     """Build the aiohttp application without binding a socket."""
     app = web.Application(
@@ -124,6 +128,7 @@ def application(
         client_max_size=BODY_BYTES_MAX,
     )
     add_dashboard(app, lambda: engine_view.members())
+    app[LARGE_BYTES_MAX] = large_bytes_max(config or Config())
     app[_HOSTS] = hosts or KnownHosts()
     app[ACCESS] = HttpAuthenticator(users)
     app.on_response_prepare.append(hide_versions)

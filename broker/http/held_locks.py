@@ -11,7 +11,6 @@ import msgspec
 from msgspec import Meta
 
 from broker.actions.action import DoneView
-from broker.actions.fields import Name
 from broker.client import LockState
 from broker.client.aio import AsyncLock, AsyncLocks
 from broker.errors import (
@@ -44,15 +43,15 @@ class Acquisition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ttl: Ttl = TTL_S  #: seconds until the lock expires unless it is renewed
     wait: Annotated[float, Meta(ge=0, le=WAIT_S_MAX)] = 0.0  #: seconds to wait if the lock is held
     mode: Literal["exclusive", "shared"] = "exclusive"
-    domain: Name = ""  #: deadlocks are detected among locks in the same domain
-    note: Name = ""  #: shown to operators in lock listings
+    domain: str = ""  #: deadlocks are detected among locks in the same domain
+    note: str = ""  #: shown to operators in lock listings
 
 
 class LockToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The fencing token that identifies a held lock."""
 
     token: Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
-    domain: Name = ""
+    domain: str = ""
 
 
 class HeldView(msgspec.Struct, frozen=True, kw_only=True):

@@ -21,9 +21,9 @@ from broker.http.client_pool import UserClient
 from broker.http.responses import BadRequest
 from broker.protocol import AnyOperation, encode_content
 
-Base64 = Annotated[
-    str, Meta(pattern=r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$")
-]
+_BASE64: Final = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
+Base64 = Annotated[str, Meta(extra_json_schema={"pattern": _BASE64})]
+"""The decoder validates it, because matching megabytes against the pattern would stall the node."""
 
 ONE_BODY: Final = "Send at most one of body and base64."
 
@@ -33,7 +33,7 @@ class NewMessage(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     body: str = ""
     base64: Base64 | None = None  #: replaces `body` for binary data
-    content_type: Name = "text/plain"
+    content_type: str = "text/plain"
     headers: dict[str, Any] = {}
     properties: dict[str, Any] = {}  #: AMQP properties, such as correlation_id and reply_to
     priority: Priority = 0  #: 9 is the highest
@@ -117,5 +117,10 @@ def _content(body: NewMessage) -> Content:
         "content_encoding": "utf-8" if body.base64 is None else "binary",
         "priority": body.priority,
     }
-    payload = body.body.encode() if body.base64 is None else b64decode(body.base64)
+    try:
+        payload = (
+            body.body.encode() if body.base64 is None else b64decode(body.base64, validate=True)
+        )
+    except ValueError as fault:
+        raise BadRequest(f"base64: {fault}") from fault
     return Content(properties, body.headers, payload)

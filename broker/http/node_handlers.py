@@ -17,7 +17,7 @@ from broker.actions.nodes import LeaderChange, NodeChange, ReplicaChange
 from broker.config import split_address
 from broker.core.cluster.backup import BackupPull, BackupTicket
 from broker.core.cluster.counters import Counters, NodeLimits
-from broker.core.cluster.members.changes import OK, MembershipChanges
+from broker.core.cluster.members.changes import DRY_RUN, OK, MembershipChanges
 from broker.core.sessions.combined_status import GatheredStatus
 from broker.core.sessions.queries import BackupQueries
 from broker.core.shard.contract import Refusal
@@ -215,13 +215,13 @@ class NodeHandlers:
             )
         if body.promote and kind != "add":
             raise BadRequest("promote: only `add` accepts this field")
-        return await self._change(kind, body.node, host, port, promote=body.promote)
+        return await self._change(kind, body.dry_run, body.node, host, port, promote=body.promote)
 
     async def change_replicas(
         self, request: web.Request, body: ReplicaChange, *, kind: str
     ) -> object:
         """Change the replication factor."""
-        return await self._change(kind, "", "", 0, replicas=body.replicas)
+        return await self._change(kind, body.dry_run, "", "", 0, replicas=body.replicas)
 
     async def change_leaders(
         self, request: web.Request, body: LeaderChange, *, kind: str
@@ -234,7 +234,7 @@ class NodeHandlers:
             raise BadRequest(f"node: {needed}")
         if body.shards and kind != "transfer":
             raise BadRequest("shards: only `transfer` accepts this field")
-        return await self._change(kind, body.node, "", 0, body.shards)
+        return await self._change(kind, body.dry_run, body.node, "", 0, body.shards)
 
     async def moves(self, request: web.Request) -> list[ShardMove]:
         """List the replica moves that `rebalance` would make to even out the nodes."""
@@ -245,9 +245,9 @@ class NodeHandlers:
         known = await sizes if moves else {}
         return [msgspec.structs.replace(move, bytes=known.get(move.shard)) for move in moves]
 
-    async def _change(self, kind: str, *body: Any, **options: Any) -> object:
+    async def _change(self, kind: str, dry_run: bool, *body: Any, **options: Any) -> object:
         changes = self._view.changes
-        number = changes.begin(kind, *body, **options)
+        number = changes.begin(DRY_RUN + kind if dry_run else kind, *body, **options)
         try:
             for _ in range(int(MEMBERS_S / MEMBERS_POLL_S)):
                 verdict = changes.poll(number)
@@ -262,6 +262,8 @@ class NodeHandlers:
                 "or may not have been applied: check /cluster/members and retry if necessary"
             )
             return error(503, text)
+        if dry_run and verdict.code == Code.INVALID_ARGUMENT and DRY_RUN in verdict.text:
+            return {"done": "the leader runs a version that cannot validate; nothing was changed"}
         if verdict.code != OK:
             raise Refused(verdict.text, verdict.code)
         return {"done": verdict.text}

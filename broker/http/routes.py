@@ -33,7 +33,6 @@ from broker.http.endpoints import (
     BOOLEAN,
     CURSOR,
     IDS,
-    LARGE_BODY_BYTES_MAX,
     MONITOR,
     OPEN,
     OPERATOR,
@@ -115,9 +114,9 @@ SELECTION_BODIES: Final = {
 }
 PULL: Final = Body(BackupPull, "send ticket and wish")
 LOGIN: Final = Body(access.Credentials, "send user and password")
-TASK: Final = Body(NewTask, "send task", LARGE_BODY_BYTES_MAX, rule=tasks.ONE_TIME)
-MESSAGE: Final = Body(NewMessage, bytes_max=LARGE_BODY_BYTES_MAX, rule=ONE_BODY)
-ROUTED: Final = Body(RoutedMessage, bytes_max=LARGE_BODY_BYTES_MAX, rule=ONE_BODY)
+TASK: Final = Body(NewTask, "send task", is_large=True, rule=tasks.ONE_TIME)
+MESSAGE: Final = Body(NewMessage, is_large=True, rule=ONE_BODY)
+ROUTED: Final = Body(RoutedMessage, is_large=True, rule=ONE_BODY)
 TAKING: Final = Body(Taking)
 HELD: Final = Body(LockToken, "send token")
 RECEIPTS: Final = Body(ReceiptChoice, rule=ONE_RECEIPT)
@@ -125,7 +124,7 @@ RETURNED: Final = Body(Returned, rule=ONE_RECEIPT)
 NEW_USER: Final = Body(users.NewUser, "send name, password and grants", is_secret=True)
 USER_CHANGE: Final = Body(users.UserChange, is_secret=True)
 SECURITY: Final = Body(users.SecurityChange, "send `on` as true or false")
-VALUE: Final = Body(cached_values.NewValue, "send value", LARGE_BODY_BYTES_MAX)
+VALUE: Final = Body(cached_values.NewValue, "send value", is_large=True)
 
 # --- Route table --------------------------------------------------------------------------
 

@@ -230,6 +230,20 @@ class LoggedOut(msgspec.Struct, frozen=True, kw_only=True):
     why: str
 
 
+ALLOWANCE: Final = "allowance"
+"""The `Inspect` kind that returns an `Allowance`."""
+
+
+class Allowance(msgspec.Struct, frozen=True, kw_only=True):
+    """What a session may change, so that a dry run can reject what the real run would."""
+
+    role: Role = Role.ADMIN  #: in the session's virtual host
+    is_restricted: bool = False  #: the session needs a login
+    name_bytes_max: int = 255
+    header_bytes_max: int = 1 << 20
+    usage: list[tuple[str, int, int]] = []  #: (name of a limit, objects in the cluster, limit)
+
+
 class SecurityView(msgspec.Struct, frozen=True, kw_only=True):
     """Whether authentication is required, and which clients and nodes prevent enabling it."""
 

@@ -45,6 +45,7 @@ PER_REQUEST = {
     "Command input",
     "Fairness key",
     "Lookup of a hidden lock name",
+    "Message IDs per HTTP request",
     "Stored schedule entry",
     "String parameter of an administrative action",
     "Task IDs that an incomplete erasure reports",

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from broker.actions.action import Plan, Report
-from broker.actions.fields import ONLY_COMMAND, ONLY_HTTP
+from broker.actions.fields import ONLY_COMMAND, ONLY_HTTP, SearchText
 from broker.actions.progress import report_progress
 from broker.actions.tasks.run_filters import RunFilters
 from broker.actions.times import check_not_split
@@ -63,7 +63,7 @@ class EraseRuns(RunFilters, kw_only=True):
     counted = ("runs",)
     masked = ("text", "cause", "key", "task_id", "root_id", "group_id")
 
-    words: Annotated[tuple[str, ...], ONLY_COMMAND] = ()
+    words: Annotated[tuple[SearchText, ...], ONLY_COMMAND] = ()
     embedded: Annotated[
         bool,
         Meta(

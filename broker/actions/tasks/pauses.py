@@ -25,6 +25,7 @@ from broker.wire.set_aside import PAUSED, WAIT_TEXTS
 from broker.wire.status import count_text, printable, timestamp_text
 from broker.wire.task_ends import NAME_MAX
 from broker.wire.tasks import matches_task_name
+lazy from broker.actions.rehearsal import Rehearsal
 lazy from broker.client import Client
 lazy from broker.client.queues.removals import RemovalCheck, unfinalized_lines
 lazy from broker.client.queues.selection import Selection, pages
@@ -109,9 +110,15 @@ class PauseTask(Action):
 
     def act(self, client: Client) -> TaskPaused:
         found = self._resolve(client)
-        if not self.dry_run:
+        if self.dry_run:
+            self.rehearse(client)
+        else:
             client.pause_task(found.task)
         return found
+
+    def rehearse(self, client: Client) -> None:
+        rehearsal = Rehearsal(client, paused_tasks=client.paused_tasks())
+        rehearsal.pause_task(self._resolve(client).task)
 
     def report(self, client: Client, answer: TaskPaused) -> Report:
         again = command_line("task resume", answer.task)

@@ -120,6 +120,8 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
     if how.force:
         check_errbacks()
     if how.force and how.dry_run:
+        if not retry.has_queue(client, queue):
+            raise _no_queue(queue)
         return RetryOutcome("", queue, effects=effects)
     chosen = Selection(TaskFilter())
     if not how.force or any(map(is_kept, client.find_tasks([id])[id])):
@@ -177,11 +179,15 @@ def _earlier_retry(
     return None if past.end is not None else retry.read_retry_note(client, note_id(id))
 
 
+def _no_queue(queue: str) -> NotFound:
+    return NotFound(f"there is no queue '{queue}': specify another queue for the task")
+
+
 def _outcome(client: Client, run: FailedRun, verdict: Verdict, queue: str) -> RetryOutcome:
     if verdict is Verdict.SUCCEEDED:
         raise PreconditionFailed(f"task '{run.task_id}' has succeeded since it failed; {FORCE}")
     if verdict is Verdict.WITHOUT_QUEUE:
-        raise NotFound(f"there is no queue '{queue}': specify another queue for the task")
+        raise _no_queue(queue)
     if verdict is Verdict.UNVERIFIED:
         raise PreconditionFailed(
             f"task '{run.task_id}' may have succeeded since it failed, because later runs have "
@@ -302,6 +308,8 @@ def _from_result(
     has_succeeded = result is not None and result.status == "SUCCESS"
     effects = None if has_succeeded else RetryEffects(unknown=1)
     if how.dry_run:
+        if not (target.exchange or retry.has_queue(client, target.routing_key)):
+            raise _no_queue(target.routing_key)
         return RetryOutcome("", target.routing_key, effects=effects)
     new_id, content, options = build_task_message(task, origin)
     content.headers |= _displayed_arguments(result, past.last) | _fairness_header(past.last)

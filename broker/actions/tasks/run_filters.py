@@ -15,6 +15,8 @@ from broker.task_model.labels import label_of
 from broker.wire.status import excerpt, timestamp_text
 from broker.wire.task_ends import (
     FAILED,
+    MESSAGE_MAX,
+    NAME_MAX,
     REQUEUE_ERRORS,
     RETRIABLE,
     STATE_NAMES,
@@ -50,7 +52,7 @@ Until = Annotated[
 ]
 TaskName = Annotated[
     str,
-    Meta(description="The full or short task name; * is a wildcard."),
+    Meta(max_length=NAME_MAX, description="The full or short task name; * is a wildcard."),
     _NAME,
 ]
 
@@ -71,20 +73,37 @@ class RunFilters(Action, kw_only=True):
     ] = ""
     task: TaskName = ""
     exact_task: Annotated[
-        str, Meta(description="The full task name, without wildcards or short names."), _NAME
+        str,
+        Meta(
+            max_length=NAME_MAX, description="The full task name, without wildcards or short names."
+        ),
+        _NAME,
     ] = ""
     queue: Annotated[
-        str, Meta(description="The queue from which the task was consumed."), _NAME
+        str,
+        Meta(max_length=NAME_MAX, description="The queue from which the task was consumed."),
+        _NAME,
     ] = ""
-    worker: Annotated[str, Meta(description="The worker's name, such as w1@web1."), _NAME] = ""
+    worker: Annotated[
+        str, Meta(max_length=NAME_MAX, description="The worker's name, such as w1@web1."), _NAME
+    ] = ""
     key: Annotated[
-        str, Meta(description="The fairness key (x-key header)."), InCommand(metavar="KEY")
+        str,
+        Meta(max_length=NAME_MAX, description="The fairness key (x-key header)."),
+        InCommand(metavar="KEY"),
     ] = ""
-    error: Annotated[str, Meta(description="The exception class, such as KeyError."), _NAME] = ""
-    cause: Annotated[str, Meta(description="A failure cause, exactly as listed.")] = ""
+    error: Annotated[
+        str, Meta(max_length=NAME_MAX, description="The exception class, such as KeyError."), _NAME
+    ] = ""
+    cause: Annotated[
+        str, Meta(max_length=MESSAGE_MAX, description="A failure cause, exactly as listed.")
+    ] = ""
     containing: Annotated[
         str,
-        Meta(description="An ID, or whole words in the name, arguments, worker, key or error."),
+        Meta(
+            max_length=MESSAGE_MAX,
+            description="An ID, or whole words in the name, arguments, worker, key or error.",
+        ),
         InCommand(metavar="WORDS"),
     ] = msgspec.field(default="", name="text")
     task_id: Annotated[str, Meta(description="Only runs of the task with this ID."), _ID] = ""

@@ -20,7 +20,9 @@ from broker.cli.output import Group, RepeatableCommand, print_pages
 from broker.cli.terminal import echo
 from broker.services.locks.graph import deadlock_text, graph_dot, graph_text, lock_text
 from broker.tables import format_item_table
+from broker.wire.access import Role
 from broker.wire.locks import LOCKS_MAX, Broken, LockHolder, LockView
+lazy from broker.actions.rehearsal import require_role
 lazy from broker.client import Client
 
 domain_option = click.option(
@@ -125,6 +127,7 @@ def break_lock(
             )
         action = _action_text(what, holders, seen.held if token is None else 1)
         if dry_run:
+            require_role(client, Role.OPERATOR)
             _print_broken(
                 Broken(freed=0, holders=holders),
                 f"would {action}\nnothing was changed",

@@ -37,8 +37,10 @@ from broker.cli.output import Group, RepeatableCommand
 from broker.cli.terminal import echo
 from broker.escaping import escape_line
 from broker.tables import Columns, format_item_table, kind_text
+from broker.wire.access import Role
 from broker.wire.queues import LIMIT_MAX, MessageView, PageView, state_label
 from broker.wire.status import QueueStatus, age_text, count_text, printable
+lazy from broker.actions.rehearsal import require_role
 lazy from broker.client import Client
 lazy from broker.client.queues.selection import filter_by_state
 
@@ -254,6 +256,10 @@ def purge(
         seen = _fetch_status(name, url)
         what = escape_line(_ready_text(seen))
         if dry_run:
+            with connected(url) as client:
+                require_role(client, Role.APP)
+                if seen.ready:
+                    client.remove_messages(name, [])  # rejected for the same reasons as a purge
             plain = {"matched": seen.ready, "done": 0, "skipped": {}, "dry_run": True}
             print_result(plain, as_json, f"would remove {what}; nothing was changed")
             return

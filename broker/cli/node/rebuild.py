@@ -1,5 +1,7 @@
 """The `raftmq node rebuild` command, which has a node's data replaced from the other nodes."""
 
+import errno
+import os
 from pathlib import Path
 
 import click
@@ -38,6 +40,8 @@ def rebuild(data_dir: str, yes: bool, dry_run: bool) -> None:
         if why := Marker.KEEP.read(path):
             plan += f" It may be the only copy of confirmed tasks: {why}."
         if dry_run:
+            if not os.access(path, os.W_OK):
+                raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
             echo(plan)
             return
         confirm(f"{plan} Continue?", yes=yes)

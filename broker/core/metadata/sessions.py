@@ -81,9 +81,8 @@ class Registry:
                 return _refused(command, 0, Code.SESSION_EXPIRED, "the session has moved on")
             return _moved(self._move(record, command))
         if len(self._records) >= self._context.limits.sessions_max:
-            text = (
-                f"the cluster has reached its limit of {self._context.limits.sessions_max} sessions"
-            )
+            limit = self._context.limits.sessions_max
+            text = f"the cluster has reached its limit of {limit} sessions (sessions_max)"
             return _refused(command, 0, Code.RESOURCE_EXHAUSTED, text)
         id, now_ms = self._context.id, self._context.now_ms
         record = convert_struct(SessionRecord, command, id=id, epoch=1, opened_ms=now_ms)

@@ -168,8 +168,25 @@ class Access:
         """Return a rejection if no admin would remain once this user has only `grants`."""
         if _is_admin(grants) or self._admins() != [name]:
             return None
-        text = f"'{name}' is the only admin: give another user this role first"
-        return Refusal(Code.PRECONDITION_FAILED, text)
+        return Refusal(Code.PRECONDITION_FAILED, only_admin_text(name))
+
+
+def only_admin_text(name: str) -> str:
+    return f"'{name}' is the only admin: give another user this role first"
+
+
+def user_error(name: str, grants: Mapping[str, int], *, is_new: bool) -> str:
+    """Return an error message if a user's name or roles are invalid, otherwise ""."""
+    if not name or ":" in name or not name.isprintable():
+        return "a user name must consist of printable characters other than ':'"
+    if is_new and name != name.strip():
+        return f"the user name '{name}' has leading or trailing whitespace"
+    for vhost, role in grants.items():
+        if not wire.Role.NOBODY <= role <= wire.Role.ADMIN:
+            return f"role {role} is not between 0 and {int(wire.Role.ADMIN)}"
+        if role == wire.Role.ADMIN and vhost != wire.ALL_VHOSTS:
+            return "the admin role applies to all virtual hosts: grant it on *"
+    return ""
 
 
 def role_in(grants: Mapping[str, int], vhost: str) -> wire.Role:

@@ -15,6 +15,7 @@ import msgspec
 from broker import protocol as p
 from broker.core.cluster.cluster import Cluster
 from broker.core.metadata.listing import FILTERS
+from broker.core.metadata.users import USERS_MAX
 from broker.core.sessions.admission import ADDS_DATA, Admission, prioritize_workflow_step
 from broker.core.sessions.handshake import SEQ_MAX
 from broker.core.sessions.inspector import Inspector
@@ -27,6 +28,7 @@ from broker.core.sessions.topology_reads import TopologyReads
 from broker.core.shard.contract import Refusal
 from broker.core.shard.shard import Shard
 from broker.errors import Code
+from broker.wire.access import ALLOWANCE, Allowance
 from broker.wire.base import ClientOperation
 from broker.wire.commands import SAID_GOODBYE, SessionClose, encode
 from broker.wire.mutes import MUTES
@@ -35,6 +37,7 @@ from broker.wire.plans import (
     MISSING,
     TOPOLOGY,
     Attempt,
+    Caller,
     Gather,
     Missing,
     OperationRefused,
@@ -112,6 +115,9 @@ class Operations:
                 local.caller.session, what
             ):
                 self._respond(local, p.RefusedAnswer(seq, Code.ACCESS_REFUSED, fault))
+            case p.Inspect(seq=seq, what=what) if what == ALLOWANCE:
+                allowance = self._allowance(local.caller)
+                self._respond(local, p.Replied(seq, msgspec.to_builtins(allowance)))
             case p.Inspect(what=what) if what in FILTERS or what in (USERS, WEBHOOKS, MUTES):
                 self._route(local, operation, fresh=False)
             case p.Inspect():
@@ -285,6 +291,19 @@ class Operations:
     def _start_saga(self, local: LocalSession, seq: int, saga: Saga) -> None:
         local.sagas[seq] = running = RunningSaga(saga, next(saga))
         self._send(local, seq, [running.step])
+
+    def _allowance(self, caller: Caller) -> Allowance:
+        cluster = self._cluster
+        limits, config = cluster.shard_zero.machine.limits, cluster.config
+        counts = {"queues_max": cluster.topology.queue_count, **cluster.topology.limited_counts()}
+        usage = [(name, used, getattr(limits, name)) for name, used in counts.items()]
+        return Allowance(
+            role=self._access.role(caller.session, caller.vhost),
+            is_restricted=self._access.is_restricted(caller.session),
+            name_bytes_max=min(config.name_bytes_max, limits.name_bytes_max),
+            header_bytes_max=config.header_bytes_max,
+            usage=[*usage, ("users", sum(1 for _ in cluster.access), USERS_MAX)],
+        )
 
     def _describe(self, local: LocalSession, operation: p.Describe) -> None:
         limit = self._cluster.config.header_bytes_max

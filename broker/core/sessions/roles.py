@@ -11,6 +11,7 @@ import msgspec
 
 from broker import protocol as p
 from broker.core.cluster.cluster import Cluster
+from broker.core.metadata.users import user_error
 from broker.core.sessions.logins import LOCAL, ClientAuth
 from broker.core.sessions.sessions import LocalSessions
 from broker.core.shard.contract import Refusal
@@ -205,14 +206,14 @@ class AccessRules:
         if not isinstance(operation, p.SetUser | p.DeleteUser):
             return ""
         limits, name = self._cluster.config, operation.name
-        if not name or ":" in name or not name.isprintable():
-            return "a user name must consist of printable characters other than ':'"
+        grants = operation.grants if isinstance(operation, p.SetUser) else None
+        is_new = isinstance(operation, p.SetUser) and operation.new
+        if fault := user_error(name, grants or {}, is_new=is_new):
+            return fault
         if fault := limits.length_error("name", name, "name_bytes_max"):
             return fault
         if isinstance(operation, p.DeleteUser):
             return ""
-        if operation.new and name != name.strip():
-            return f"the user name '{name}' has leading or trailing whitespace"
         if not 0 <= operation.keep_ms <= KEEP_MS_MAX:
             return f"keep_ms {operation.keep_ms} is not between 0 and {KEEP_MS_MAX}"
         password = operation.password
@@ -230,8 +231,4 @@ class AccessRules:
                     f"virtual host '{vhost}' does not exist, and its name has leading or trailing "
                     "whitespace"
                 )
-            if not Role.NOBODY <= role <= Role.ADMIN:
-                return f"role {role} is not between 0 and {int(Role.ADMIN)}"
-            if role == Role.ADMIN and vhost != ALL_VHOSTS:
-                return "the admin role applies to all virtual hosts: grant it on *"
         return ""

@@ -311,6 +311,8 @@ class Cluster:
     def inspect(self, what: str, **filters: str) -> Any:
         if what == "status":
             return {"signs": {"no_room": ""}}
+        if what == "allowance":
+            return {}
         return [] if what == "bindings" else msgspec.to_builtins([SEEN[what]])
 
     def trace_tasks(self, ids: Iterable[str]) -> dict[str, list[Found]]:

@@ -35,7 +35,8 @@ class Pages(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         wish = msgspec.json.decode(self.rfile.read(int(self.headers["Content-Length"])))
-        self.server.removed.append(wish["node"])
+        if not wish.get("dry_run"):
+            self.server.removed.append(wish["node"])
         self._answer(b'{"done": "it leaves"}')
 
     def _answer(self, body: bytes) -> None:

@@ -33,7 +33,7 @@ OWN = Definitions(
 
 
 def test_rabbitmq_file_is_read_and_unsupported_entries_are_reported() -> None:
-    found, left_out = read(RABBITMQ, "/")
+    found, left_out, *_ = read(RABBITMQ, "/")
     assert found == Definitions(
         exchanges=[
             ExchangeDefinition("/shop", "events", "topic"),
@@ -61,7 +61,6 @@ def test_rabbitmq_file_is_read_and_unsupported_entries_are_reported() -> None:
         "binding 'events -> log' in '/shop'",
         "ha-mode of policy 'ha-all' in '/'",
         "ha-mode of policy 'dead' in '/shop'",
-        "user 'guest'",
         "limits of user 'watcher'",
         "permissions of user 'shop' in '/shop' (configure '^shop', write '.*', read '.*')",
         "shovel 'to-paris'",
@@ -72,7 +71,7 @@ def test_rabbitmq_file_is_read_and_unsupported_entries_are_reported() -> None:
 def test_rabbitmq_4_defaults_and_patterns_are_translated() -> None:
     queue = {"name": "a", "arguments": {"x-delivery-limit": -1, "x-max-priority": 0, "x": 1}}
     policy = {"name": "all", "pattern": r"^(?!amq\.).*", "definition": {"max-length": 5}}
-    found, (left_out,) = read(json.dumps({"queues": [queue], "policies": [policy]}), "/")
+    found, (left_out,), *_ = read(json.dumps({"queues": [queue], "policies": [policy]}), "/")
     assert found.queues == [QueueDefinition("/", "a", arguments={"x": 1})]
     assert found.policies[0].pattern == "^([^a]|a[^m]|am[^q]|amq[^.])|^(a|am|amq)$"
     assert "rewritten as '^([^a]|" in left_out
@@ -81,7 +80,7 @@ def test_rabbitmq_4_defaults_and_patterns_are_translated() -> None:
 def test_policy_for_one_queue_type_applies_to_all_with_warning() -> None:
     policy = {"vhost": "/", "name": "old", "pattern": "^a", "apply-to": "classic_queues"}
     policy |= {"definition": {"message-ttl": 5}, "priority": 0}
-    found, left_out = read(json.dumps({"rabbit_version": "4.2.0", "policies": [policy]}), "/")
+    found, left_out, *_ = read(json.dumps({"rabbit_version": "4.2.0", "policies": [policy]}), "/")
     assert found.policies == [PolicyDefinition("/", "old", "^a", {"message-ttl": 5}, "queues")]
     reason = "RaftMQ has no queue types, so the policy applies to all matching queues"
     assert left_out == [f"classic_queues of policy 'old' in '/': {reason}"]
@@ -89,7 +88,7 @@ def test_policy_for_one_queue_type_applies_to_all_with_warning() -> None:
 
 def test_reimporting_exported_file_changes_nothing() -> None:
     text = dump_definitions(OWN)
-    assert read(text, "/") == (OWN, [])
+    assert read(text, "/")[:2] == (OWN, [])
     assert '    {"vhost": "/", "name": "held", "paused": true}\n' in text
     assert plan_changes(OWN, OWN) == ([], 7)
 
@@ -116,7 +115,7 @@ def test_arguments_not_representable_in_json_are_packed() -> None:
         ]
     )
     text = dump_definitions(own)
-    assert read(text, "/") == (own, [])
+    assert read(text, "/")[:2] == (own, [])
     entries = json.loads(text)["queues"]
     assert entries[0]["arguments"]["binary"] == "(bytes)"
     assert entries[1]["arguments"] == plain
@@ -132,7 +131,7 @@ def test_entries_without_vhost_default_to_vhost_of_url() -> None:
         "limits": {"max-queues": 5},
         "queues": [{"name": "a"}],
     }
-    found, left_out = read(json.dumps(exported), "shop")
+    found, left_out, *_ = read(json.dumps(exported), "shop")
     assert found == Definitions(queues=[QueueDefinition("shop", "a")])
     assert left_out == ["limits of the virtual host: limits apply to the whole cluster"]
     assert read('{"limits": {"queues_max": 5}}', "/")[0].limits == {"queues_max": 5}
@@ -226,7 +225,7 @@ def test_policy_without_supported_settings_still_overrides_others(fields, is_kep
     short = {"name": "short", "pattern": ".*", "definition": {"max-length": 1}}
     policies = [short | {"apply-to": "quorum_queues"}, mirrored | fields]
     _, *kept = read(json.dumps({"policies": policies}), "/").definitions.policies
-    assert [(each.definition, each.error()) for each in kept] == [({"paused": False}, "")] * is_kept
+    assert [each.definition for each in kept] == [{"paused": False}] * is_kept
 
 
 def test_import_does_not_resume_queues_that_a_policy_paused():

@@ -40,7 +40,7 @@ def test_invalid_schedule_is_rejected_with_its_location(change, reason):
     [("0 9 * * MON#1", "0 9 * * 1"), ("*/90 */2 9 JAN/3 *", "0 */2 9 1 *")],
 )
 def test_export_with_misread_cron_expression_is_imported_with_its_times(stored, meaning):
-    found, remarks = read(json.dumps({"schedules": [ENTRY | {"cron": stored}]}), "/")
+    found, remarks, *_ = read(json.dumps({"schedules": [ENTRY | {"cron": stored}]}), "/")
     assert [each.cron for each in found.schedules] == [meaning]
     assert len(remarks) == 1 and stored in remarks[0] and meaning in remarks[0]
 

@@ -30,8 +30,12 @@ def why_not_promoted(cluster: Cluster, node: NodeRecord) -> str:
     return fault and f"cannot promote {name}: {fault}"
 
 
+def command_for(cluster: Cluster, name: str) -> NodePromote:
+    return NodePromote(cluster.members.version, name, _is_even(cluster))
+
+
 def propose(cluster: Cluster, name: str) -> None:
-    cluster.submit(TOPOLOGY, encode(NodePromote(cluster.members.version, name, _is_even(cluster))))
+    cluster.submit(TOPOLOGY, encode(command_for(cluster, name)))
 
 
 def _is_caught_up(cluster: Cluster, id: int) -> bool:
