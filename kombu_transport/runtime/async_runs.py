@@ -49,7 +49,7 @@ from kombu_transport.runtime.async_django import (
 )
 from kombu_transport.runtime.async_errors import error_for_celery
 from kombu_transport.runtime.async_scopes import SCOPE, Scope, divide_loop
-from kombu_transport.runtime.interrupts import interrupt, prepare_interrupts
+from kombu_transport.runtime.interrupts import Interrupted, interrupt, prepare_interrupts
 from kombu_transport.runtime.progress import OWN_THREAD
 from kombu_transport.runtime.tenants import in_schema, is_left_over
 from kombu_transport.runtime.thread_parents import forget_parent
@@ -408,6 +408,9 @@ class AsyncRun(Executor):
         try:
             occupied.append(_thread.get_ident())
             return call()
+        except Interrupted:
+            with renewed_connections(reuse=False):  # one of them may be in the middle of a query
+                raise
         finally:
             try:
                 occupied.clear()

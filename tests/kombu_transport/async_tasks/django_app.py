@@ -3,11 +3,12 @@
 import asyncio
 import json
 import os
+from contextlib import nullcontext
 
 import django
 from celery import Celery
 from django.conf import settings
-from django.db import models
+from django.db import connection, models
 from django.db.models.expressions import RawSQL
 
 from raftmq import async_task
@@ -45,3 +46,22 @@ async def query(self, hangs=False):
         return before, await asyncio.create_task(select("pg_backend_pid()"))
     finally:
         note(self.request.id, "cleaned")
+
+
+def execute_in_c(_execute, statement, *_):
+    """Wait in libpq, which ignores signals, as psycopg2 does."""
+    connection.connection.pgconn.exec_(statement.encode())
+
+
+@app.task(name="sleep in thread", bind=True)
+@async_task
+async def sleep_in_thread(self, seconds, is_in_c=False):
+    def sleep():
+        try:
+            wrapper = connection.execute_wrapper(execute_in_c) if is_in_c else nullcontext()
+            with wrapper, connection.cursor() as cursor:
+                cursor.execute(f"SELECT pg_sleep({seconds})")
+        finally:
+            note(self.request.id, "returned")
+
+    await asyncio.to_thread(sleep)

@@ -3,11 +3,12 @@
 import re
 import threading
 import uuid
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from celery import chord
-from celery.exceptions import SoftTimeLimitExceeded
+from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 
 from tests.kombu_transport.async_tasks.deployment import WAIT_S, Deployment
 from tests.kombu_transport.lifecycle.backends import postgresql
@@ -157,3 +158,15 @@ def test_django_connections_are_closed_after_soft_limits(django, sql, event):
         with pytest.raises(SoftTimeLimitExceeded):
             result.get(WAIT_S)
     wait_for_connections(sql, [])
+
+
+def test_hard_limit_ends_a_query_and_no_later_task_gets_its_connection(single, tmp_path, database):
+    pytest.importorskip("django")
+    with Deployment(single.url, tmp_path, "django_app") as deployment:
+        deployment.worker("threads", database={**database, "CONN_MAX_AGE": 600}).wait_ready()
+        send = partial(deployment.app.send_task, "sleep in thread")
+        for result in [send([120, is_in_c], time_limit=0.5) for is_in_c in (False, True)]:
+            with pytest.raises(TimeLimitExceeded):
+                result.get(WAIT_S)
+            deployment.wait_for(result.id, "returned")
+        assert [each.get(WAIT_S) for each in [send([0.2]), send([0.2])]] == [None, None]
