@@ -115,3 +115,27 @@ def test_context_is_forwarded_unchanged_until_provider_is_set(single: Cluster) -
     command = [sys.executable, "-c", WITHOUT_PROVIDER, single.url]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
+
+
+GROUP = """
+import sys
+from celery import Celery, group
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+provider, seen = TracerProvider(), InMemorySpanExporter()
+provider.add_span_processor(SimpleSpanProcessor(seen))
+trace.set_tracer_provider(provider)
+app = Celery(broker=sys.argv[1])
+result = group([app.signature("pay", queue="traced-group")] * 2).delay()
+ids = [span.attributes.get("messaging.message.id") for span in seen.get_finished_spans()]
+assert ids == [each.id for each in result.results], ids
+"""
+
+
+@pytest.mark.slow
+def test_each_task_of_a_group_has_one_span(single: Cluster) -> None:
+    pytest.importorskip("opentelemetry.sdk")
+    subprocess.run([sys.executable, "-c", GROUP, single.url], check=True, timeout=60)

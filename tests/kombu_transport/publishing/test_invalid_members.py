@@ -13,6 +13,7 @@ from kombu.exceptions import EncodeError, OperationalError
 from benchmarks.redis_server import redis_is_installed, redis_server
 from broker.actions.tasks.list_workflows import ListWorkflows
 from broker.client import Client
+from broker.protocol import EndSession
 from kombu_transport.publishing import held_messages
 from tests.support.celery_app import add, hold, record
 from tests.support.celery_worker import Worker, lines_of
@@ -165,6 +166,24 @@ def test_large_list_waits_in_a_file(app, client, monkeypatch, has_disk):
     ):
         arguments = [queue.get(timeout=20).payload[0] for _ in range(50)]
     assert arguments == [[[n, shared]] for n in range(50)]
+
+
+@pytest.mark.parametrize("position", [2, 4], ids=["while encoding", "before sending"])
+def test_list_is_queued_once_if_its_session_ends(app, client, position):
+    with app.producer_or_acquire() as producer:
+        broker = producer.channel.connection.broker
+
+    def end_session(body, **_):
+        if body[0] == (position,):
+            client.call(lambda seq: EndSession(seq, broker.session), None)
+            eventually(lambda: not broker.is_open, 20, "the end of the session")
+
+    signals.after_task_publish.connect(end_session)
+    try:
+        group(valid(app, 5)).delay()
+    finally:
+        signals.after_task_publish.disconnect(end_session)
+    assert not broker.is_open and queued(client) == 5
 
 
 # --- with a worker ------------------------------------------------------------------------
