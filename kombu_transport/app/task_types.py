@@ -6,7 +6,7 @@ skip them, so tests/raftmq/test_types.py checks these declarations against a sam
 
 from collections.abc import Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, SupportsFloat, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, SupportsFloat, TypeVar
 
 from celery import Signature, Task
 from celery.exceptions import Retry
@@ -33,9 +33,25 @@ class WithoutStubs(Protocol):
 
 if TYPE_CHECKING:
 
-    class DecoratedTask(Task[Arguments, Result], Generic[Arguments, Result]):
-        """Includes the methods that every task of a Django project has."""
+    class TaskSignature(Signature[Result]):
+        """In the stubs, mypy takes `a | b` for a merge of dictionaries if their results differ."""
 
+        def __or__(self, other: Signature[Any]) -> TaskSignature[Any]: ...
+
+        def __ror__(self, other: Signature[Any]) -> TaskSignature[Any]: ...
+
+        def set(self, immutable: bool | None = None, **options: Any) -> Self: ...
+
+    class DecoratedTask(Task[Arguments, Result], Generic[Arguments, Result]):
+        """What the three kinds of task have in common."""
+
+        def s(self, *args: Any, **kwargs: Any) -> TaskSignature[Result]: ...
+
+        def si(
+            self, *args: Arguments.args, **kwargs: Arguments.kwargs
+        ) -> TaskSignature[Result]: ...
+
+        # Every task of a Django project has these two.
         def delay_on_commit(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Any: ...
 
         def apply_async_on_commit(self, *args: Any, **options: Any) -> Any: ...

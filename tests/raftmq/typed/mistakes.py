@@ -54,6 +54,14 @@ def results() -> None:
     run_interrupted(tasks.export)  # wrong
 
 
+def chains() -> None:
+    (tasks.render.s("home").set(queue="pages") | tasks.sync.s() | tasks.fetch.s()).delay()
+    (tasks.sync_by_base.s(1) | tasks.export.si(3)).delay()
+    steps = tasks.sync.s(1)
+    steps = steps | tasks.sync_by_base.s()
+    steps.delay()
+
+
 def definitions(a: UniqueTask, b: SingletonTask, c: ResumableTask) -> None:
     a.checkpoint(1)  # wrong
     b.check_lock().upper()  # wrong
@@ -79,7 +87,7 @@ async def awaiting() -> None:
     assert_type(members.completed_count(), int)
     assert_type(await members, list[Any])
     assert_type(await wait(members), list[Any])
-    chained = await send(tasks.render.s("home") | tasks.sync.s())
+    chained = await send(tasks.sync_by_base.s(1) | tasks.fetch.s())
     assert_type(await chained, Any)
     await wait(await send(chord([tasks.sync.s(1)], tasks.sync.s())))
     assert_type(await tasks.connection(), bytes)
