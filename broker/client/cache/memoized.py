@@ -8,8 +8,8 @@
 The key lists the arguments alphabetically by name, with defaults applied and values encoded as
 JSON. As a result, 1, 1.0 and "1" are all distinct, but a tuple equals a list. Values that JSON
 cannot represent are prefixed with their type, as in date(2027-01-01). Everything collected by
-`**kwargs` counts as a single argument with that name. A default that cannot be encoded, such as a
-sentinel, is written as default().
+`**kwargs` counts as a single argument with that name. A default that cannot be encoded is written
+as default(), with a name inside if it has one, as a sentinel, an enum or a function does.
 """
 
 import datetime
@@ -46,7 +46,7 @@ _PLAIN: Final[tuple[type[object], ...]] = (
 )
 """Argument types that can be part of a cache key because `str()` captures their whole value."""
 
-_MARKERS: Final = (sentinel, object, EllipsisType)
+_MARKERS: Final = (object, EllipsisType)
 """The types of values that have no state, and stand for an omitted argument."""
 
 
@@ -144,17 +144,28 @@ def _arguments(
 
 def _name_of_default(value: Any) -> str:
     """Return a name that identifies the value in every process, or "". A `repr` may not."""
+    if isinstance(value, sentinel):
+        return value.__name__
+    if type(value) is datetime.timedelta:
+        return repr(value)
     if isinstance(value, enum.Enum):
-        return f"{type(value).__qualname__}.{value.name or value.value}"  # empty flags have no name
+        kind = type(value)
+        return f"{kind.__module__}.{kind.__qualname__}.{value.name or value.value}"  # 0 has no name
     if (inspect.isroutine(value) or inspect.isclass(value)) and not _hidden_state(value):
         name: str = getattr(value, "__qualname__", "")
-        return "" if "<" in name else name
+        return "" if not name or "<" in name else f"{getattr(value, '__module__', '')}.{name}"
     return ""
 
 
 def _captured_defaults(function: Callable[..., Any]) -> list[str]:
-    """Return the parameters through which a local function may capture a value, as in `db=db`."""
-    if "<locals>" not in function.__qualname__:
+    """Return the parameters through which a function may capture a value, as in `db=db`.
+
+    That takes a definition that runs more than once: in another function, or in a module's loop.
+    """
+    new = inspect.unwrap(function)
+    old = inspect.unwrap(getattr(new, "__globals__", {}).get(function.__qualname__, new))
+    is_repeated = old is not new and getattr(old, "__code__", None) is new.__code__
+    if not is_repeated and "<locals>" not in function.__qualname__:
         return []
     return [
         name

@@ -57,7 +57,7 @@ def test_unique_accepts_omitted_argument_with_sentinel_default(app):
     def sync(self, user, since=ALL):
         return self.request.headers[UNIQUE]
 
-    assert sync.delay(1).get() == "sync(since=default(),user=1)"
+    assert sync.delay(1).get() == "sync(since=default(ALL),user=1)"
     assert sync.delay(1, None).get() == "sync(since=null,user=1)"
 
 

@@ -1,6 +1,8 @@
 """Tests for the public `Cache` API."""
 
 import asyncio
+import cmath
+import datetime
 import functools
 import math
 import threading
@@ -643,7 +645,8 @@ def test_memoize_accepts_defaults_that_cannot_be_part_of_a_key(town):
     memoize = town.client().cache().memoize()
     assert memoize(scaled)(3) == 6
     assert memoize(scaled).forget(3)
-    defaults = [sentinel("ALL"), math.sin, math.cos, *uuid.SafeUUID]
+    defaults = [sentinel("ALL"), sentinel("NONE"), math.sin, math.cos, cmath.cos, *uuid.SafeUUID]
+    defaults += [datetime.timedelta(days=1), datetime.timedelta(days=7)]
     assert [memoize(with_default(each))() for each in defaults] == [*map(repr, defaults)]
 
 
@@ -653,6 +656,20 @@ def test_memoize_requires_name_for_object_captured_in_default(town):
         cache.memoize()(describe)()
     assert cache.memoize()(describe)(1) == "1"
     assert "ann" in cache.memoize(name="ann")(describe)()
+
+
+def test_memoize_requires_name_for_object_captured_in_loop_of_module(town):
+    source = """
+for owner in owners:
+    @memoize
+    def describe(owner=owner):
+        return owner.name
+    names.append(describe())
+"""
+    owners, names = [SimpleNamespace(name=name) for name in ("ann", "bob")], []
+    with pytest.raises(InvalidArgument, match="name="):
+        exec(source, {"memoize": town.client().cache().memoize(), "owners": owners, "names": names})
+    assert names == ["ann"]
 
 
 class Account:
