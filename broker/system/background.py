@@ -55,6 +55,6 @@ def daemon_thread(run: Callable[[], object], name: str) -> threading.Thread:
 def start_timer(delay_s: float, run: Callable[[], object], name: str) -> threading.Timer:
     """Call `run` in a supervised daemon thread after a delay, unless the timer is canceled."""
     timer = threading.Timer(delay_s, supervised(run, name))
-    timer.daemon = True
+    timer.name, timer.daemon = name, True
     timer.start()
     return timer

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import sys
+import threading
 import warnings
 from pathlib import Path
 
@@ -21,10 +22,12 @@ warnings.simplefilter("ignore", SecurityWarning)  # about running as root
 
 
 @worker_init.connect
-def log_heap_searches(**_):
+def log_heap_searches_and_forks(**_):
     def log(event, _):
         if event == "gc.get_referrers":
             os.write(2, b"searching the heap\n")
+        elif event == "os.fork":
+            os.write(2, f"forking beside {[t.name for t in threading.enumerate()]}\n".encode())
 
     sys.addaudithook(log)
 

@@ -34,6 +34,13 @@ def test_worker_and_tasks_fork_with_warnings_as_errors(single, tmp_path):
         assert "Warning" not in worker.log()
 
 
+def test_embedded_beat_forks_before_the_threads_of_bootsteps_start(single, tmp_path):
+    arguments = ("--beat", "--schedule", str(tmp_path / "schedule"))
+    with running(single, tmp_path, pool="solo", arguments=arguments) as (worker, _):
+        (fork,) = [line for line in worker.log().splitlines() if "forking beside" in line]
+        assert "raftmq-chords" not in fork
+
+
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGQUIT], ids=["warm", "cold"])
 def test_shutdown_does_not_search_the_heap_for_each_thread(single, tmp_path, how):
     with running(single, tmp_path, pool="threads", concurrency=2) as (worker, send):
