@@ -262,11 +262,11 @@ class Shard:
     def time_of(self, id: int) -> int:
         """Return a command's Unix timestamp in milliseconds.
 
-        The result is exact if the command's entry is cached, and otherwise accurate to about a
-        second.
+        The result is exact if the command's entry is cached, and otherwise up to a second late. An
+        early one would make a redelivery's run sort before those of earlier deliveries.
         """
         batch = self._batches.get(index_of(id))
-        return self.machine.time_of(id) if batch is None else batch.now_ms
+        return self.machine.latest_time_of(id) if batch is None else batch.now_ms
 
     def read_value_command(self, id: int, *, cache: bool = True) -> ValueCommand:
         """Return the command that holds a live result, cache value, chord part or history block.

@@ -56,6 +56,11 @@ class EntryTimes:
         before, low = indexes[at - 1], times[at - 1]
         return low + (times[at] - low) * (index - before) // (indexes[at] - before)
 
+    def latest_time_of_index(self, index: int) -> int:
+        """Like `time_of_index`, but round up to the next sample, by `RESOLUTION_MS` at most."""
+        at, estimate = bisect_left(self._indexes, index), self.time_of_index(index)
+        return estimate if at == len(self) else min(self._times[at], estimate + RESOLUTION_MS)
+
     def _thin(self, now_ms: int) -> None:
         ages = _AGES
         while True:

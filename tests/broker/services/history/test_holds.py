@@ -4,6 +4,7 @@ import pytest
 
 from broker import protocol as p
 from broker.actions.tasks.run_filters import RunFilters
+from broker.core.shard.shard import BATCHES_KEPT
 from broker.errors import ConfigError
 from broker.services.history.blocks import BLOCK_ROWS
 from broker.services.history.shard_status import snapshot_status
@@ -70,3 +71,24 @@ def test_filter_selects_only_holds(state):
     assert RunFilters(state=state).task_filter(None).error == HOLD_ERROR
     with pytest.raises(ConfigError):
         RunFilters(state=f"{state},failed")
+
+
+def test_publish_time_does_not_decrease_if_the_log_is_compacted_during_a_hold():
+    """Clients of 0.5.0 take a held run for a retry, and the run that was sent last for final."""
+    cluster = TaskCluster(replay_commands_max=200, log_bytes_max=20_000)
+    worker = cluster.worker()
+    cluster.run(30)
+    held = []
+    for _ in range(5):  # each follows a pause, so its interpolated time is too early
+        cluster.run(3)
+        first, *others = worker.get(50)
+        worker.settle(others)  # the sweeper then keeps the body without its entry
+        held.append(first)
+    for _ in range(3):
+        for _ in range(BATCHES_KEPT):
+            worker.run([end()] * 20)
+        cluster.run(50)
+    for first in held:
+        hold(worker, first, encode_end(HELD))
+        second = worker.deliveries()[-1]
+        assert second.id == first.id and 0 <= second.sent_ms - first.sent_ms < 1000
