@@ -342,7 +342,7 @@ def test_audit_records_do_not_repeat_the_search(cluster, client):
         ("ann --embedded", "only to a phrase with an email address"),
         ("a --text b", "either as WORDS or with --text"),
         ("--until 30 days", "until"),
-        ("x" * 501, "at most 500"),
+        ("x" * 501, "the limit is 500"),
     ],
 )
 def test_invalid_erasure_is_rejected(cluster, words, message):

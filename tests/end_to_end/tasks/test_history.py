@@ -130,7 +130,7 @@ def test_task_stats_sorts_by_duration(shop: Shop) -> None:
         ("/history?state=running", 400, "is not one of failed, succeeded"),
         ("/history?limit=0", 400, "limit"),
         ("/history?after=1", 400, "after"),
-        (f"/history?task={'x' * 300}", 400, "at most 255"),
+        (f"/history?task={'x' * 300}", 400, "the limit is 255"),
         ("/history?colour=red", 400, "colour"),
         ("/history/numbers?step=7s", 400, "multiple of 10s"),
         ("/history/numbers?step=1m&since=1d", 400, "multiple of 5m"),
