@@ -11,11 +11,11 @@ It may hold a connection of a shared pool, which only its cancellation would fre
 import asyncio
 import sys
 import sysconfig
-from collections.abc import Iterable
 from contextvars import Context
+from enum import Enum, auto
 from types import FrameType
 from typing import Any, Final
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 RECHECK_S: Final = 1.0
 """Time after which a task that has outlived its run is checked for references. It then doubles."""
@@ -28,66 +28,73 @@ _OWN_REFERENCES: Final = 3
 """Those to a pending task from the loop, from a loop variable here and from `getrefcount`."""
 
 
+class _Kind(Enum):
+    OWN = auto()  #: started by the application
+    HIDDEN = auto()  #: likewise, but through one of `_HIDING_TASKS`
+    CLEANUP = auto()
+
+
 class Children:
     """The asyncio tasks that one run has started."""
 
     def __init__(self, package: str) -> None:
         self._package = package  #: the task's own, which may be installed beside the libraries
-        self._is_hidden: WeakKeyDictionary[asyncio.Task[Any], bool] = WeakKeyDictionary()
-        self._cleanups: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._kinds: WeakKeyDictionary[asyncio.Task[Any], _Kind] = WeakKeyDictionary()
+
+    def __bool__(self) -> bool:
+        return bool(self._kinds)
 
     def add(self, task: asyncio.Task[Any], frame: FrameType | None) -> None:
         """Record a task according to the frame that has created it."""
-        is_hidden = False
+        kind = _Kind.OWN
         while frame is not None and _acts_for_caller(frame):
-            if frame.f_code.co_name == "shield":
-                self._cleanups.add(task)
+            if (name := frame.f_code.co_qualname) == "Handle._run":  # as a generator's finalizer
                 return
-            if frame.f_code.co_qualname == "Handle._run":  # as the finalizer of a generator is
+            if name == "shield":
+                self._kinds[task] = _Kind.CLEANUP
                 return
-            is_hidden |= frame.f_code.co_qualname in _HIDING_TASKS
+            if name in _HIDING_TASKS:
+                kind = _Kind.HIDDEN
             frame = frame.f_back
         if frame is not None and not _is_library(frame, self._package):
-            self._is_hidden[task] = is_hidden
+            self._kinds[task] = kind
         elif frame is not None and frame.f_code.co_name == "__aexit__":
-            self._cleanups.add(task)
+            self._kinds[task] = _Kind.CLEANUP
 
-    def pending(self) -> list[asyncio.Task[Any]]:
-        """Return the application's unfinished tasks, unless another run is waiting for them."""
-        return _unshared(self._is_hidden)
-
-    def cleanups(self) -> list[asyncio.Task[Any]]:
-        """Return the unfinished cleanups, with the same exception."""
-        return _unshared(self._cleanups)
+    def pending(self, *, cleanups: bool) -> list[asyncio.Task[Any]]:
+        """Return the unfinished tasks, unless another run is waiting for them."""
+        tasks = (task for task, kind in self._kinds.items() if cleanups or kind != _Kind.CLEANUP)
+        return [each for each in tasks if not (each.done() or _is_shared(each))]
 
     def abandoned(self) -> list[asyncio.Task[Any]]:
-        """Return the unfinished tasks to which the application has no reference."""
+        """Return the application's unfinished tasks to which it has no reference."""
         found = []
-        for reference in self._is_hidden.keyrefs():
-            if (task := reference()) is None or task.done():
+        for reference in self._kinds.keyrefs():
+            if (task := reference()) is None:
                 continue
-            if self._is_hidden[task] or sys.getrefcount(task) <= _OWN_REFERENCES:
+            if task.done():
+                del self._kinds[task]
+            elif (kind := self._kinds[task]) is _Kind.HIDDEN or (
+                kind is _Kind.OWN and sys.getrefcount(task) <= _OWN_REFERENCES
+            ):
                 found.append(task)
         return found
 
     def cancel_when_abandoned(self, loop: asyncio.AbstractEventLoop, checks: int = 0) -> None:
         """Cancel each remaining task once a traceback or a call in progress no longer holds it."""
         for task in self.abandoned():
-            del self._is_hidden[task]
+            del self._kinds[task]
             task.cancel()
-        if not all(each.done() for each in self._is_hidden):
+        if self:
             delay_s = RECHECK_S * 2 ** min(checks, 6)
             loop.call_later(
                 delay_s, self.cancel_when_abandoned, loop, checks + 1, context=Context()
             )
 
 
-def _unshared(tasks: Iterable[asyncio.Task[Any]]) -> list[asyncio.Task[Any]]:
-    def is_shared(task: asyncio.Task[Any]) -> bool:
-        waiters = getattr(task, "_asyncio_awaited_by", None) or ()
-        return any(_run_of(each) is not _run_of(task) for each in waiters)
-
-    return [each for each in tasks if not (each.done() or is_shared(each))]
+def _is_shared(task: asyncio.Task[Any]) -> bool:
+    waiters = getattr(task, "_asyncio_awaited_by", None) or ()
+    return any(_run_of(each) is not _run_of(task) for each in waiters)
 
 
 def _run_of(task: Any) -> object:

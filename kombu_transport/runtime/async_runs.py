@@ -464,7 +464,7 @@ class AsyncRun(Executor):
     def _cancel_again(self, repeats: int) -> None:
         self._is_forced = True
         children = self._scope.children
-        tasks = {*self._tasks, *children.pending(), *children.cleanups()}
+        tasks = {*self._tasks, *(children.pending(cleanups=True) if children else ())}
         if repeats == 0:
             self.dropped = [each.get_coro() for each in tasks]
             self._end()
@@ -478,12 +478,11 @@ class AsyncRun(Executor):
         if self.dropped:
             return
         self.coroutine.close()  # it may not have started
-        if self._scope.has_children:
-            children = self._scope.children
-            left = children.pending() if self._is_insisting else children.abandoned()
+        if children := self._scope.children:
+            left = children.pending(cleanups=False) if self._is_insisting else children.abandoned()
             for task in left:
                 task.cancel()
-            for task in left + (children.cleanups() if self._is_insisting else []):
+            for task in children.pending(cleanups=True) if self._is_insisting else left:
                 task.add_done_callback(self._forget)
                 self._tasks.add(task)
         self._forget(main)

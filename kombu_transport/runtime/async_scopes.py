@@ -14,6 +14,7 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextvars import ContextVar
 from functools import cached_property, partial, wraps
 from importlib import import_module
+from types import FrameType
 from typing import Any, Final, Protocol
 
 from kombu_transport.runtime.async_children import Children
@@ -38,33 +39,37 @@ class Scope:
     """One run's settings, threads and tasks. Only the loop's thread changes it."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, owner: Owner, package: str) -> None:
-        self.loop, self.owner, self._package = loop, owner, package
+        self.loop, self._package = loop, package
+        self.owner: Owner | None = owner  #: None once the run has ended
         self.settings: dict[str, Any] = {}
         self.calls: set[Future[Any]] = set()  #: the unfinished ones of the default executor
-        self.is_closed = False
+        self.children: Children | None = None
+        self._executor: BorrowingExecutor | None = None
 
-    @cached_property
-    def children(self) -> Children:
-        return Children(self._package)
-
-    @cached_property
+    @property
     def executor(self) -> BorrowingExecutor:
-        return BorrowingExecutor(keeps_threads=not self.is_closed)
+        if self._executor is None:
+            self._executor = BorrowingExecutor(keeps_threads=self.owner is not None)
+        return self._executor
 
     @cached_property
     def resolver(self) -> BorrowingExecutor:
         return BorrowingExecutor(keeps_threads=False)
 
-    @property
-    def has_children(self) -> bool:
-        return "children" in vars(self)
+    def wrap_call(self, call: Callable[[], Any]) -> Callable[[], Any]:
+        return call if self.owner is None else self.owner.wrap_call(call)
+
+    def add_child(self, task: asyncio.Task[Any], creator: FrameType) -> None:
+        if self.children is None:
+            self.children = Children(self._package)
+        self.children.add(task, creator)
 
     def close(self) -> None:
         """Give up the threads. A task that outlives the run can still make calls."""
-        self.is_closed = True
-        if "executor" in vars(self):
-            self.executor.release()
-        if self.has_children:
+        self.owner = None
+        if self._executor is not None:
+            self._executor.release()
+        if self.children:
             self.children.cancel_when_abandoned(self.loop)
 
 
@@ -112,15 +117,15 @@ class _ScopedLoop:
     def _create_task(self, loop: Any, coroutine: Any, **options: Any) -> Any:
         context = options.get("context")
         scope = SCOPE.get() if context is None else context.get(SCOPE)
-        is_owned = scope is not None and asyncio.iscoroutine(coroutine)
-        if scope is not None and is_owned:
-            coroutine = scope.owner.wrap_coroutine(coroutine)
+        owner = scope.owner if scope is not None and asyncio.iscoroutine(coroutine) else None
+        if owner is not None:
+            coroutine = owner.wrap_coroutine(coroutine)
         if (factory := self._get("task_factory")) is None:
             task = asyncio.Task(coroutine, loop=loop, **options)
         else:
             task = factory(loop, coroutine, **options)
-        if scope is not None and is_owned and not scope.is_closed:
-            scope.children.add(task, sys._getframe(1))
+        if scope is not None and owner is not None:
+            scope.add_child(task, sys._getframe(1))
         return task
 
     def _run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:
@@ -131,7 +136,7 @@ class _ScopedLoop:
             return self._run_in(self._resolver if scope is None else scope.resolver, func, *args)
         if scope is None:
             return self._run_in(self._get("executor") or self._executor, func, *args)
-        call = with_parent(scope.owner.wrap_call(partial(func, *args)))
+        call = with_parent(scope.wrap_call(partial(func, *args)))
         scope.calls.add(future := (self._get("executor") or scope.executor).submit(call))
         future.add_done_callback(scope.calls.discard)
         return asyncio.wrap_future(future, loop=self._loop)
@@ -182,7 +187,7 @@ def _divide_anyio() -> None:
 
     def run_as_task(func: Any, args: Any, *others: Any, **options: Any) -> Any:
         if (scope := _running_scope()) is not None:
-            func, args = scope.owner.wrap_call(partial(func, *args)), ()
+            func, args = scope.wrap_call(partial(func, *args)), ()
         return run_in_thread(func, args, *others, **options)
 
     backend.current_default_thread_limiter = staticmethod(own_limiter)

@@ -16,6 +16,7 @@ import socket
 import sys
 import threading
 from contextlib import suppress
+from functools import cache
 from itertools import repeat
 from types import FrameType
 from typing import Any, Final
@@ -43,17 +44,20 @@ def interrupt(occupied: list[int], frames: dict[int, FrameType]) -> None:
     `frames` is a result of `sys._current_frames` from after the start of that call.
     """
     threads = occupied.copy()
-    raise_in = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_ulong, ctypes.py_object)(
-        ("PyThreadState_SetAsyncExc", ctypes.pythonapi)
-    )
     # C code reads the list and sets the exception, so the thread cannot move on in between.
-    if not (threads and any(map(raise_in, occupied, repeat(Interrupted)))):
+    if not (threads and any(map(_set_exception(), occupied, repeat(Interrupted)))):
         return
     if (frame := frames.get(threads[0])) is not None:
         _end_wait(frame)
     if _SIGNAL is not None:
         with suppress(ProcessLookupError):
             signal.pthread_kill(threads[0], _SIGNAL)
+
+
+@cache
+def _set_exception() -> Any:
+    signature = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_ulong, ctypes.py_object)
+    return signature(("PyThreadState_SetAsyncExc", ctypes.pythonapi))
 
 
 def _end_wait(innermost: FrameType) -> None:
