@@ -9,13 +9,17 @@ It may hold a connection of a shared pool, which only its cancellation would fre
 """
 
 import asyncio
+import logging
 import sys
 import sysconfig
 from contextvars import Context
 from enum import Enum, auto
+from functools import lru_cache
 from types import FrameType
 from typing import Any, Final
 from weakref import WeakKeyDictionary
+
+logger = logging.getLogger(__name__)
 
 RECHECK_S: Final = 1.0
 """Time after which a task that has outlived its run is checked for references. It then doubles."""
@@ -74,10 +78,12 @@ class Children:
                 continue
             if task.done():
                 del self._kinds[task]
-            elif (kind := self._kinds[task]) is _Kind.HIDDEN or (
-                kind is _Kind.OWN and sys.getrefcount(task) <= _OWN_REFERENCES
-            ):
+            elif (kind := self._kinds[task]) is _Kind.HIDDEN:
                 found.append(task)
+            elif kind is _Kind.OWN and sys.getrefcount(task) <= _OWN_REFERENCES:
+                found.append(task)
+                if not task.cancelling():
+                    _warn_once(getattr(task.get_coro(), "__qualname__", "coroutine"))
         return found
 
     def cancel_when_abandoned(self, loop: asyncio.AbstractEventLoop, checks: int = 0) -> None:
@@ -90,6 +96,15 @@ class Children:
             loop.call_later(
                 delay_s, self.cancel_when_abandoned, loop, checks + 1, context=Context()
             )
+
+
+@lru_cache(maxsize=1000)
+def _warn_once(function: str) -> None:
+    logger.warning(
+        "%s() was still running when its task ended, and is canceled. If it must finish, await "
+        "it, or keep a reference to its asyncio task. This is logged once for each function.",
+        function,
+    )
 
 
 def _is_shared(task: asyncio.Task[Any]) -> bool:

@@ -267,6 +267,25 @@ def test_children_that_are_left_behind_are_canceled_before_the_run_ends(task, ru
     assert len(events) == 4 and len(set(events)) == 1
 
 
+def test_canceled_child_is_logged_once_unless_its_task_canceled_it(task, caplog):
+    async def forgotten():
+        await asyncio.Event().wait()
+
+    async def stopped():
+        await asyncio.Event().wait()
+
+    @task
+    async def start():
+        children = [asyncio.create_task(each()) for each in (forgotten, stopped)]
+        await asyncio.sleep(0)
+        children[1].cancel()
+
+    start()
+    start()
+    logged = [each.args for each in caplog.records if each.name == async_children.__name__]
+    assert logged == [(forgotten.__qualname__,)]
+
+
 def test_child_is_canceled_once_no_traceback_refers_to_it(task, monkeypatch):
     monkeypatch.setattr(async_children, "RECHECK_S", 0.01)
     events = []
