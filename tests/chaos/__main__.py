@@ -53,7 +53,7 @@ def main() -> int:
     except ValueError as error:
         parser.error(str(error))
     with tempfile.TemporaryDirectory(prefix="raftmq-chaos-") as scratch:
-        directory = given.keep or Path(scratch)
+        directory = (given.keep or Path(scratch)).resolve()
         use_fixed_readings(directory)
         report = _run(given, directory)
         # The printed report has only the first ones.

@@ -41,12 +41,18 @@ SPECIAL_CASES = (*Resend, Ending.LOOP, Ending.RETRY_AND_RETURN)
 """Every third workflow is the next of these, so that even a short run has them all."""
 
 
-def generate(seed: int, number: int, faults: Collection[FaultKind]) -> Workflow:
-    """Return a workflow. Its shape does not depend on `faults` or on the other workflows."""
+def generate(
+    seed: int, number: int, faults: Collection[FaultKind], *, fans_out: bool = False
+) -> Workflow:
+    """Return a workflow. Its shape does not depend on `faults` or on the other workflows.
+
+    With `fans_out`, its first step sends a group with a chain, unless it is a special case.
+    """
     case = None if number % 3 else SPECIAL_CASES[number // 3 % len(SPECIAL_CASES)]
     source = Random(f"{seed} {number}")
     while True:
-        root = _Generator(source, number, faults).root(case)
+        generator = _Generator(source, number, faults)
+        root = generator.fan_out() if fans_out and case is None else generator.root(case)
         if len([*steps_in(root)]) <= STEPS_MAX and not is_mishandled(root):
             return Workflow(number, root, case if isinstance(case, Resend) else None)
 
@@ -69,6 +75,10 @@ class _Generator:
             return replace(self._step(1), links=(self._any(1),))
         depth = self._source.randint(1, 3)
         return self._source.choice([self._chain, self._chain, self._chord, self._group])(depth)
+
+    def fan_out(self) -> Chain:
+        first, branches = self._plain(), Group((self._chain(1), self._single(2)))
+        return Chain((first, branches, self._step(0)))
 
     # --- canvases -------------------------------------------------------------------------
 

@@ -71,7 +71,8 @@ def run(directory: Path, options: Options, seconds: float = 0) -> WorkflowReport
 
 def _run_seed(folder: Path, options: Options, database, report: WorkflowReport) -> None:
     numbers = range(options.workflows) if options.only is None else [options.only]
-    workflows = [generate(options.seed, number, options.fault_kinds) for number in numbers]
+    kinds, fans_out = options.fault_kinds, bool(options.slots)
+    workflows = [generate(options.seed, number, kinds, fans_out=fans_out) for number in numbers]
     report.seeds.append(options.seed)
     with Deployment(folder, options) as site:
         site.start(workflows, database)
