@@ -55,10 +55,10 @@ def acquiring_connection(acquire: Callable[..., Any], _: object) -> Callable[...
     """Wrap `ConnectionPool.acquire`."""
 
     @wraps(acquire)
-    def acquire_connection(pool: Any, block: bool = False, timeout: float | None = None) -> Any:
+    def acquire_connection(pool: Any, block: bool = False, *args: Any, **options: Any) -> Any:
         if block and _must_not_wait(pool):
             return _idle_connection(pool) or pool.connection.clone()
-        return acquire(pool, block=block, timeout=timeout)
+        return acquire(pool, block, *args, **options)
 
     return acquire_connection
 
@@ -67,10 +67,10 @@ def acquiring_producer(acquire: Callable[..., Any], _: object) -> Callable[..., 
     """Wrap `ProducerPool.acquire`."""
 
     @wraps(acquire)
-    def acquire_producer(pool: Any, block: bool = False, timeout: float | None = None) -> Any:
+    def acquire_producer(pool: Any, block: bool = False, *args: Any, **options: Any) -> Any:
         if block and _must_not_wait(pool.connections):
             return _immediate_producer(pool.connections)
-        return acquire(pool, block=block, timeout=timeout)
+        return acquire(pool, block, *args, **options)
 
     return acquire_producer
 
@@ -79,11 +79,11 @@ def sending_control_messages(acquire: Callable[..., Any], _: object) -> Callable
     """Wrap `Mailbox.producer_or_acquire`, which a worker's main loop calls for each reply."""
 
     @wraps(acquire)
-    def acquire_for_mailbox(mailbox: Any, producer: Any = None, channel: Any = None) -> Any:
+    def acquire_for_mailbox(mailbox: Any, producer: Any = None, *args: Any, **options: Any) -> Any:
         pool = None if producer else getattr(mailbox.producer_pool, "connections", None)
         if pool is not None and has_raftmq_transport(pool.connection):
             return _immediate_producer(pool)
-        return acquire(mailbox, producer, channel)
+        return acquire(mailbox, producer, *args, **options)
 
     return acquire_for_mailbox
 
