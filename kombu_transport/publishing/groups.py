@@ -151,8 +151,8 @@ def publish_group(
         tasks, holding = _outside_group(tasks), _holding_chord_size(app, send)
         if not is_lazy or IS_FOLLOW_UP.get():  # whose failure the worker passes on itself
             return list(apply(tasks, holding))
-        members = _Members(tasks, app, options)
-        return members.stream(send, apply(iter(members), holding))
+        members = _Members(tasks, send, app, options)
+        return members.stream(apply(iter(members), holding))
 
 
 @contextmanager
@@ -202,8 +202,11 @@ def _holding_chord_size(app: Any, send: GroupSend) -> Any:
 class _Members:
     """The members of a generator, as Celery's tuples of a signature, its result and group ID."""
 
-    def __init__(self, tasks: Iterator[Any], app: Any, options: dict[str, Any]) -> None:
-        self._tasks, self._app, self._options = tasks, app, options
+    def __init__(
+        self, tasks: Iterator[Any], send: GroupSend, app: Any, options: dict[str, Any]
+    ) -> None:
+        self._tasks, self._send, self._app, self._options = tasks, send, app, options
+        self._sent = 0
         self._unsent: deque[Any] = deque()  #: Celery reads ahead
         self._body: Any = None  #: of their chord
         self._group_id = ""
@@ -213,8 +216,10 @@ class _Members:
         for task in self._tasks:
             self._unsent.append(task)
             yield task
+            if self._send.held:  # Celery reads on before it yields, and the generator may be slow
+                self._release()
 
-    def stream(self, send: GroupSend, publishing: Iterator[Any]) -> list[Any]:
+    def stream(self, publishing: Iterator[Any]) -> list[Any]:
         """Release each member as soon as `publishing` has encoded it, and return the results."""
         results: list[Any] = []
         while True:
@@ -223,25 +228,30 @@ class _Members:
             except NotQueued, MaybeQueued:  # nothing can be confirmed or stored in an outage
                 raise
             except Exception as error:
-                send.confirm()
-                _report_count(error, len(results))
+                self._send.confirm()
+                _report_count(error, self._sent)
                 if self._parts:
-                    self._fail_chord(error, len(results))
+                    self._fail_chord(error)
                 raise
             if result is None:
                 return results
-            send.release()
             results.append(result)
-            signature, _, self._group_id = self._unsent.popleft()
-            self._body = self._options.get("chord") or signature.options.get("chord")
-            if self._body is not None:
-                self._parts += chord._descend(signature)
+            if self._sent < len(results):
+                self._release()
 
-    def _fail_chord(self, error: Exception, sent: int) -> None:
+    def _release(self) -> None:
+        self._send.release()
+        self._sent += 1
+        signature, _, self._group_id = self._unsent.popleft()
+        self._body = self._options.get("chord") or signature.options.get("chord")
+        if self._body is not None:
+            self._parts += chord._descend(signature)
+
+    def _fail_chord(self, error: Exception) -> None:
         """Count the rest of the header as one failed part."""
         group_id = self._group_id
         task_id = self._unsent[0][1].id if self._unsent else str(uuid4())
-        part = Context(id=task_id, group=group_id, group_index=sent, chord=self._body)
+        part = Context(id=task_id, group=group_id, group_index=self._sent, chord=self._body)
         try:
             with GROUP.set(None):  # this calls the errbacks if the other parts have finished
                 self._app.backend.set_chord_size(group_id, self._parts + 1)

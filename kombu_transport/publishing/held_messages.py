@@ -36,6 +36,9 @@ class HeldMessages:
         self._bytes = 0
         self._file: IO[bytes] | None = None
 
+    def __len__(self) -> int:
+        return len(self._messages)
+
     def add(
         self,
         connection: Any,

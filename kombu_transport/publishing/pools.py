@@ -121,5 +121,5 @@ def _immediate_producer(pool: Any) -> Any:
                 return _SharingProducer(held)
         connection = pool.connection.clone()
     producer = Producer(connection)
-    producer.release = producer.close = connection.release
+    producer.release = connection.release
     return producer

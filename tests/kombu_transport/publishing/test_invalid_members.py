@@ -118,9 +118,11 @@ def test_generators_own_error_keeps_its_type_and_reports_the_sent_members(app, c
 
 
 def test_generator_is_sent_while_it_runs(app, client):
-    def members():
-        yield from valid(app, 10)
-        eventually(lambda: queued(client) >= 5, 20, "the first members")
+    def members():  # Celery reads up to two members ahead
+        yield from valid(app, 2)
+        eventually(lambda: queued(client) == 1, 20, "the first member")
+        yield from valid(app, 8)
+        eventually(lambda: queued(client) == 8, 20, "the other members")
 
     group(members()).delay()
 

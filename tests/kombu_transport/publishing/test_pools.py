@@ -144,3 +144,11 @@ def test_workers_loop_does_not_wait_for_the_pool(app):
         assert queue.get(no_ack=True).payload == "pong"
     in_threads(without_waiting_for_queues()(lambda: app.send_task("a")))
     assert queued(app) == 1
+
+
+def test_closing_a_nested_producer_does_not_release_its_connection_twice(app):
+    with app.producer_or_acquire(), app.producer_or_acquire() as nested:
+        nested.close()
+    with ExitStack() as stack:
+        taken = [stack.enter_context(app.pool.acquire()) for _ in range(app.pool.limit)]
+        assert len(set(map(id, taken))) == app.pool.limit
