@@ -18,6 +18,7 @@ from uuid import uuid4
 from kombu.utils.functional import maybe_list
 lazy from django.db import router, transaction
 
+from kombu_transport.patching import Overriding
 from kombu_transport.publishing.sending import GROUP
 from kombu_transport.publishing.steps import NOTE_PREFIX, NOTE_S, Steps, current_steps
 from kombu_transport.runtime.which_broker import is_raftmq_app
@@ -89,17 +90,6 @@ def _uses_raftmq(app: Any) -> bool:
         return is_raftmq_app(app)
     except Exception:  # noqa: BLE001  from another transport, which the sender may not be using
         return False
-
-
-class Overriding:
-    """Stands in for an object with some other attributes, in a method that has no hook."""
-
-    def __init__(self, original: Any, **attributes: Any) -> None:
-        self._original = original
-        vars(self).update(attributes)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._original, name)
 
 
 def _prepare_once(app: Any, header: Any, body: Any, **options: Any) -> None:

@@ -34,7 +34,7 @@ from broker.errors import Code
 from kombu_transport.config.options import parse
 from kombu_transport.envelope import DEDUPLICATION_ID
 from kombu_transport.errors import MaybeQueued, NotQueued, refusal
-from kombu_transport.publishing.chord_sends import Overriding
+from kombu_transport.patching import Overriding
 from kombu_transport.publishing.deadlines import may_retry, retry_policy
 from kombu_transport.publishing.held_messages import HeldMessages
 from kombu_transport.publishing.retries import (

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
-from kombu_transport.publishing.chord_sends import Overriding
+from kombu_transport.patching import Overriding
 
 
 def sparing_group_body(fail: Callable[..., Any], _: object) -> Callable[..., Any]:
