@@ -7,7 +7,8 @@ pool is exhausted, it publishes on the one that it holds, or gets a temporary on
 """
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import wraps
 from typing import Any, Final
@@ -79,11 +80,17 @@ def sending_control_messages(acquire: Callable[..., Any], _: object) -> Callable
     """Wrap `Mailbox.producer_or_acquire`, which a worker's main loop calls for each reply."""
 
     @wraps(acquire)
-    def acquire_for_mailbox(mailbox: Any, producer: Any = None, *args: Any, **options: Any) -> Any:
+    @contextmanager
+    def acquire_for_mailbox(
+        mailbox: Any, producer: Any = None, *args: Any, **options: Any
+    ) -> Iterator[Any]:
         pool = None if producer else getattr(mailbox.producer_pool, "connections", None)
-        if pool is not None and has_raftmq_transport(pool.connection):
-            return _immediate_producer(pool)
-        return acquire(mailbox, producer, *args, **options)
+        is_own = pool is not None and has_raftmq_transport(pool.connection)
+        with (
+            _immediate_producer(pool) if is_own else nullcontext(producer) as given,
+            acquire(mailbox, given, *args, **options) as used,
+        ):
+            yield used
 
     return acquire_for_mailbox
 
