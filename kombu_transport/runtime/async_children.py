@@ -17,7 +17,7 @@ from enum import Enum, auto
 from functools import lru_cache
 from types import FrameType
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 logger = logging.getLogger(__name__)
 
@@ -25,6 +25,7 @@ RECHECK_S: Final = 1.0
 """Time after which a task that has outlived its run is checked for references. It then doubles."""
 
 _LIBRARIES: Final = tuple({sysconfig.get_path(each) for each in ("stdlib", "purelib", "platlib")})
+_PACKAGE_FOLDERS: Final = ("site-packages", "dist-packages")  #: also the user's and the system's
 _HIDING_TASKS: Final = ("gather", "_AsCompletedIterator.__init__")
 """The functions of asyncio that wrap coroutines in tasks, which their caller cannot store."""
 
@@ -44,6 +45,8 @@ class Children:
     def __init__(self, package: str) -> None:
         self._package = package  #: the task's own, which may be installed beside the libraries
         self._kinds: WeakKeyDictionary[asyncio.Task[Any], _Kind] = WeakKeyDictionary()
+        #: of the hidden tasks. A caller that outlives the run still needs them
+        self._callers: WeakKeyDictionary[asyncio.Task[Any], ref[Any]] = WeakKeyDictionary()
 
     def __bool__(self) -> bool:
         return bool(self._kinds)
@@ -62,6 +65,8 @@ class Children:
             frame = frame.f_back
         if frame is not None and not _is_library(frame, self._package):
             self._kinds[task] = kind
+            if kind is _Kind.HIDDEN and (caller := asyncio.current_task()) is not None:
+                self._callers[task] = ref(caller)
         elif frame is not None and frame.f_code.co_name == "__aexit__":
             self._kinds[task] = _Kind.CLEANUP
 
@@ -78,13 +83,17 @@ class Children:
                 continue
             if task.done():
                 del self._kinds[task]
-            elif (kind := self._kinds[task]) is _Kind.HIDDEN:
+            elif (kind := self._kinds[task]) is _Kind.HIDDEN and not self._has_caller(task):
                 found.append(task)
             elif kind is _Kind.OWN and sys.getrefcount(task) <= _OWN_REFERENCES:
                 found.append(task)
                 if not task.cancelling():
                     _warn_once(getattr(task.get_coro(), "__qualname__", "coroutine"))
         return found
+
+    def _has_caller(self, task: asyncio.Task[Any]) -> bool:
+        caller = self._callers[task]() if task in self._callers else None
+        return caller is not None and not caller.done()
 
     def cancel_when_abandoned(self, loop: asyncio.AbstractEventLoop, checks: int = 0) -> None:
         """Cancel each remaining task once a traceback or a call in progress no longer holds it."""
@@ -130,4 +139,6 @@ def _is_library(frame: FrameType, own_package: str) -> bool:
     package = _package_of(frame)
     if package == own_package:
         return False
-    return package == "kombu_transport" or frame.f_code.co_filename.startswith(_LIBRARIES)
+    path = frame.f_code.co_filename
+    is_installed = path.startswith(_LIBRARIES) or any(each in path for each in _PACKAGE_FOLDERS)
+    return is_installed or package == "kombu_transport"

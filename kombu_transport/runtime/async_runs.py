@@ -283,7 +283,8 @@ class AsyncRun(Executor):
             if self.caller is not None and not self.is_terminated:
                 self.stop(RunTerminated())
             self._has_given_up = True
-            Process.watched.discard(self)
+            if not (self._is_forced and self._own_step()):  # which would block the loop forever
+                Process.watched.discard(self)
             self._value = self._error = None  # the run's background tasks still refer to it
 
     def _serve_until_ended(self) -> None:
@@ -370,10 +371,10 @@ class AsyncRun(Executor):
         if limit is not None and self._reason is not limit:
             self.stop(limit)  # the loop is blocked, or only calls remain
         self._is_forced = True
-        blocking, step = list(self._blocking.values()), Process.step
-        if step is not None and step.run is self and now - step.started_at >= BLOCKED_S:
+        blocking, step = list(self._blocking.values()), self._own_step()
+        if step is not None and now - step.started_at >= BLOCKED_S:
             blocking.append(step.occupied)
-        if self._has_given_up and not blocking:
+        if self._has_given_up and not (blocking or step):
             Process.watched.discard(self)
         elif now >= self.deadline + GIVE_UP_S and not self._has_given_up:
             self._has_given_up, self.caller = True, None
@@ -382,6 +383,10 @@ class AsyncRun(Executor):
             self._is_stuck = True
             start_thread(self._replace_thread, "raftmq-async-stuck")  # it may wait for the broker
         return blocking
+
+    def _own_step(self) -> CoroutineStep | None:
+        step = Process.step
+        return step if step is not None and step.run is self else None
 
     def _replace_thread(self) -> None:
         with self._ending:

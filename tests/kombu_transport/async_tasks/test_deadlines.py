@@ -205,3 +205,20 @@ def test_run_ends_while_another_one_blocks_the_loop():
         finally:
             may_continue.set()
         assert blocking.result() is True
+
+
+def test_step_that_starts_to_block_just_before_its_run_ends_is_interrupted(monkeypatch):
+    monkeypatch.setattr(async_runs, "BLOCKED_S", 0.5)  # until after `GIVE_UP_S`
+    never = threading.Event()
+
+    async def body():
+        try:
+            await asyncio.sleep(FOREVER_S)
+        finally:
+            never.wait(FOREVER_S)
+
+    try:
+        assert outcome_of(body()) is TimeLimitExceeded
+        assert outcome_of(asyncio.sleep(0), []) is type(None)
+    finally:
+        never.set()

@@ -300,10 +300,13 @@ def test_child_is_canceled_once_no_traceback_refers_to_it(task, monkeypatch):
     eventually(lambda: events, WAIT_S, "the cancellation")
 
 
-def test_stored_and_shielded_children_and_those_of_libraries_continue(task):
+@pytest.mark.parametrize(
+    "folder", [os.path.dirname(pytest.__file__), "/home/ann/.local/lib/python3/site-packages"]
+)
+def test_stored_and_shielded_children_and_those_of_libraries_continue(task, folder):
     library = {"__name__": "library", "asyncio": asyncio}
     source = "def start(coroutine): asyncio.create_task(coroutine)"
-    exec(compile(source, f"{os.path.dirname(pytest.__file__)}/library.py", "exec"), library)
+    exec(compile(source, f"{folder}/library.py", "exec"), library)
     stored, ended, go = [], asyncio.Queue(), asyncio.Event()
 
     async def serve(name):
@@ -325,6 +328,28 @@ def test_stored_and_shielded_children_and_those_of_libraries_continue(task):
 
     assert start.apply().failed()
     assert collect() == {"stored", "shielded", "library"}
+
+
+@pytest.mark.parametrize("keep", [asyncio.create_task, asyncio.shield])
+def test_child_that_continues_keeps_the_tasks_that_it_has_gathered(task, keep):
+    stored, is_gathering, go = [], asyncio.Event(), asyncio.Event()
+
+    async def refresh():
+        is_gathering.set()
+        return await asyncio.gather(go.wait(), go.wait())
+
+    @task
+    async def start():
+        stored.append(keep(refresh()))
+        await is_gathering.wait()
+
+    @task
+    async def collect():
+        go.set()
+        return await stored[0]
+
+    start()
+    assert collect() == [True, True]
 
 
 def test_unfinished_generator_is_closed(task):
