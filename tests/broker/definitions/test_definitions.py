@@ -6,7 +6,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from broker.cli.commands.definitions import plan_changes, with_vhost, without_auto_delete
+from broker.cli.commands.definitions import (
+    kept_arguments,
+    plan_changes,
+    with_vhost,
+    without_auto_delete,
+)
 from broker.client import parse_url
 from broker.definitions.file_format import (
     BindingDefinition,
@@ -102,7 +107,25 @@ def test_import_compares_rates_in_normalized_form() -> None:
 
     assert plan_changes(with_rate("0.5/s"), with_rate("1/2s")) == ([], 2)
     changes, _ = plan_changes(with_rate("0.25/s"), with_rate("1/2s"))
-    assert [each.action for each in changes] == ["conflict", "change"]
+    assert [str(each) for each in changes] == ["policy 'slow' in '/'"]
+    assert not list(kept_arguments(with_rate("0.5/s"), with_rate("1/2s")))
+
+
+@pytest.mark.parametrize("given", [{}, {"x-rate": "9/s"}])
+def test_import_only_warns_of_arguments_that_a_deploy_changes(given):
+    def having(arguments, alternate, **more):
+        return Definitions(
+            exchanges=[ExchangeDefinition("/", "e", "direct", arguments=alternate)],
+            queues=[QueueDefinition("/", "mail", arguments=arguments, **more)],
+        )
+
+    wanted, there = having(given, {}), having({"x-rate": "5/s"}, {"alternate-exchange": "rest"})
+    assert plan_changes(wanted, there) == ([], 2)
+    exchange, queue = kept_arguments(wanted, there)
+    assert "alternate-exchange" in exchange and "'mail'" in queue and "x-rate" in queue
+    for more, action in [({"paused": True}, "change"), ({"auto_delete": True}, "conflict")]:
+        (change,), _ = plan_changes(having(given, {}, **more), there)
+        assert change.action == action
 
 
 def test_arguments_not_representable_in_json_are_packed() -> None:

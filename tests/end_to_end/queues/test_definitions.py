@@ -85,6 +85,17 @@ def test_ignored_queue_arguments_may_differ_between_import_and_application(calm_
             client.declare_queue(each["name"], arguments={"x-queue-type": "quorum"})
 
 
+def test_import_passes_before_workers_have_changed_an_argument(calm_cluster, tmp_path):
+    url = calm_cluster.url.removesuffix("/") + "ahead"
+    file = {"queues": [{"name": "q", "arguments": {"x-rate": "9/s"}}]}
+    (tmp_path / "new.json").write_text(json.dumps(file))
+    with Client(url) as client:
+        client.declare_queue("q", arguments={"x-rate": "5/s"})
+        done = raftmq("definitions", "import", "new.json", cwd=tmp_path, RAFTMQ_URL=url)
+        assert done.returncode == 0 and "differs in x-rate" in done.stdout
+        assert client.inspect("queues", vhost="ahead")[0]["arguments"] == {"x-rate": "5/s"}
+
+
 def test_queue_create_reports_arguments_that_an_existing_queue_lacks(calm_cluster, tmp_path):
     url = calm_cluster.url.removesuffix("/") + "again"
 
