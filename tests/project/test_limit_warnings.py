@@ -80,6 +80,7 @@ OWN_CHECK = {
     *("store_bytes_max", "memory_bytes_max"),
     "Automatic rebuilds of a damaged, outdated or full node",
     "Hung runs per worker",
+    "Replaced threads of async tasks that are still stuck",  # further ones are reported as hung
 }
 
 
