@@ -70,7 +70,7 @@ STUCK_S: Final = 5.0
 REPEAT_S: Final = 0.1
 """Interval between the cancellations and interrupts after `CLEANUP_S`."""
 LAST_THROWS: Final = 5
-"""Number of `await`s through which a dropped coroutine is unwound when it wakes."""
+"""Number of `await`s through which a dropped coroutine is unwound."""
 BLOCKED_S: Final = 1.0
 """Duration of a step from which the other runs count as waiting for it."""
 
@@ -82,6 +82,10 @@ _INTERRUPTS: Final = (SoftTimeLimitExceeded, SystemExit, KeyboardInterrupt)
 
 class RunTerminated(BaseException):
     """Ends a run without an outcome, as killing its process would."""
+
+
+class _Dropped(BaseException):
+    """Unwinds a coroutine that has caught every `CancelledError`."""
 
 
 class CoroutineStep(NamedTuple):
@@ -170,6 +174,15 @@ def _stack_key() -> object:
     return Process.greenlet if _thread.get_ident() == Process.thread else get_ident()
 
 
+def _survives_throws(coroutine: Any) -> bool:
+    try:
+        for _ in range(LAST_THROWS):
+            coroutine.throw(_Dropped())
+    except BaseException:  # noqa: BLE001  the run already has its outcome
+        return False
+    return True
+
+
 class SteppedCoroutine(Coroutine[Any, Any, Any]):
     """A coroutine whose steps see the task of a run, for as long as that run lasts."""
 
@@ -208,10 +221,12 @@ class SteppedCoroutine(Coroutine[Any, Any, Any]):
 
     def _unwind(self) -> None:
         """End the asyncio task. Its coroutine can release what it holds, but cannot wait."""
-        for _ in range(LAST_THROWS):
-            self._coroutine.throw(asyncio.CancelledError())
-        # It would catch `GeneratorExit` too, and might then loop forever in the garbage collector.
-        Process._never_finalized.append(self._coroutine)
+        coroutine = self._coroutine
+        # A loop that catches everything stays suspended, but the calls that it awaits can end.
+        while hasattr(coroutine, "throw") and _survives_throws(coroutine):
+            # It would catch `GeneratorExit` too, and might loop forever in the garbage collector.
+            Process._never_finalized.append(coroutine)
+            coroutine = getattr(coroutine, "cr_await", None)
         raise asyncio.CancelledError
 
     def __await__(self) -> Generator[Any, None, Any]:
@@ -470,12 +485,12 @@ class AsyncRun(Executor):
         self._is_forced = True
         children = self._scope.children
         tasks = {*self._tasks, *(children.pending(cleanups=True) if children else ())}
+        for task in tasks:
+            task.cancel()
         if repeats == 0:
             self.dropped = [each.get_coro() for each in tasks]
             self._end()
             return
-        for task in tasks:
-            task.cancel()
         self._timers.append(self._loop.call_later(REPEAT_S, self._cancel_again, repeats - 1))
 
     def _end_children(self, main: asyncio.Task[None]) -> None:

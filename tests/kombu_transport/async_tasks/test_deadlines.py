@@ -99,6 +99,32 @@ def test_coroutine_that_ignores_cancellations_is_dropped(body, cause):
     assert rounds and not Process.watched
 
 
+async def query(connection):
+    async with connection:
+        await asyncio.sleep(FOREVER_S)
+
+
+async def retry_after_cancellation(connection):
+    while True:
+        with suppress(asyncio.CancelledError):
+            async with connection:
+                await asyncio.sleep(FOREVER_S)
+
+
+async def retry_after_anything(connection):
+    while True:
+        with suppress(BaseException):
+            await query(connection)
+
+
+@pytest.mark.parametrize("body", [retry_after_cancellation, retry_after_anything])
+def test_dropped_coroutine_releases_what_it_holds(body):
+    connection = asyncio.Lock()
+    assert outcome_of(body(connection)) is TimeLimitExceeded
+    eventually(lambda: not connection.locked(), WAIT_S, "the release")
+    assert AsyncRun(connection.acquire()).wait([])
+
+
 @pytest.mark.parametrize("way", [run_sync, asyncio.to_thread])
 def test_hard_limit_stops_an_async_task_that_the_task_has_called(way):
     inner = hang_in_cleanup()
