@@ -99,6 +99,18 @@ def test_stopped_node_does_not_return_with_its_volume(machine):
     assert_stopped(machine)
 
 
+def test_node_stays_stopped_with_a_required_unit_that_is_no_volume(machine):
+    create_cluster(machine, machine)
+    machine.run("""
+        cd /etc/systemd/system; mkdir raftmq.service.d
+        printf '[Service]\\nExecStart=sleep 600\\n' > vpn.service
+        printf '[Unit]\\nRequires=vpn.service\\nAfter=vpn.service\\n' > raftmq.service.d/vpn.conf
+        systemctl daemon-reload; systemctl restart raftmq""")
+    poll(lambda: unit_property(machine, "raftmq-retry", "SubState") == "exited", "the last attempt")
+    machine.run("systemctl stop vpn")
+    assert_stopped(machine, ("raftmq-retry", "raftmq", "vpn"))
+
+
 def test_stopped_node_stays_stopped_until_it_is_started(machine):
     create_cluster(machine, machine)
     boot_without_volume(machine)
