@@ -83,7 +83,7 @@ class Children:
                 continue
             if task.done():
                 del self._kinds[task]
-            elif (kind := self._kinds[task]) is _Kind.HIDDEN and not self._has_caller(task):
+            elif (kind := self._kinds[task]) is _Kind.HIDDEN and not self._is_needed(task):
                 found.append(task)
             elif kind is _Kind.OWN and sys.getrefcount(task) <= _OWN_REFERENCES:
                 found.append(task)
@@ -91,9 +91,10 @@ class Children:
                     _warn_once(getattr(task.get_coro(), "__qualname__", "coroutine"))
         return found
 
-    def _has_caller(self, task: asyncio.Task[Any]) -> bool:
+    def _is_needed(self, task: asyncio.Task[Any]) -> bool:
+        """Return whether the result of a hidden task may still be awaited."""
         caller = self._callers[task]() if task in self._callers else None
-        return caller is not None and not caller.done()
+        return any(each is not None and not each.done() for each in (caller, _gathering(task)))
 
     def cancel_when_abandoned(self, loop: asyncio.AbstractEventLoop, checks: int = 0) -> None:
         """Cancel each remaining task once a traceback or a call in progress no longer holds it."""
@@ -114,6 +115,15 @@ def _warn_once(function: str) -> None:
         "it, or keep a reference to its asyncio task. This is logged once for each function.",
         function,
     )
+
+
+def _gathering(task: asyncio.Task[Any]) -> Any:
+    """Return the future of the task's `gather`, which may be stored or shielded, or None."""
+    for callback, _ in task._callbacks or ():
+        if getattr(callback, "__qualname__", "") == "gather.<locals>._done_callback":
+            cells = zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True)
+            return next((cell.cell_contents for name, cell in cells if name == "outer"), None)
+    return None
 
 
 def _is_shared(task: asyncio.Task[Any]) -> bool:

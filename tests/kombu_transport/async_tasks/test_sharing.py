@@ -330,18 +330,23 @@ def test_stored_and_shielded_children_and_those_of_libraries_continue(task, fold
     assert collect() == {"stored", "shielded", "library"}
 
 
-@pytest.mark.parametrize("keep", [asyncio.create_task, asyncio.shield])
-def test_child_that_continues_keeps_the_tasks_that_it_has_gathered(task, keep):
-    stored, is_gathering, go = [], asyncio.Event(), asyncio.Event()
+async def gathered(*coroutines):
+    return await asyncio.gather(*coroutines)
 
-    async def refresh():
-        is_gathering.set()
-        return await asyncio.gather(go.wait(), go.wait())
+
+async def completed(*coroutines):
+    return [await each for each in asyncio.as_completed(coroutines)]
+
+
+@pytest.mark.parametrize("keep", [asyncio.ensure_future, asyncio.shield])
+@pytest.mark.parametrize("combine", [asyncio.gather, gathered, completed])
+def test_child_that_continues_keeps_the_tasks_that_it_has_gathered(task, keep, combine):
+    stored, go = [], asyncio.Event()
 
     @task
     async def start():
-        stored.append(keep(refresh()))
-        await is_gathering.wait()
+        stored.append(keep(combine(go.wait(), go.wait())))
+        await asyncio.sleep(0)
 
     @task
     async def collect():
