@@ -8,6 +8,7 @@ from msgspec import Meta
 from broker.actions.action import (
     Action,
     Arguments,
+    CheckedView,
     DoneView,
     Plan,
     ReadAction,
@@ -17,6 +18,7 @@ from broker.actions.fields import ONLY_COMMAND
 from broker.core.metadata.routing import PREDECLARED
 from broker.tables import Columns, format_item_table, kind_text, pairs
 from broker.wire.access import Role
+from broker.wire.base import displayable_table, equivalent
 from broker.wire.status import ExchangeStatus
 lazy from broker.actions.rehearsal import Rehearsal
 lazy from broker.client import Client
@@ -57,7 +59,10 @@ class ListExchanges(ReadAction):
 
 
 class CreateExchange(Action):
-    """Create an exchange, unless an identical one already exists."""
+    """Create an exchange, unless it already exists.
+
+    An existing exchange must have the same type. Exits with 1 if it lacks a given argument.
+    """
 
     command = "exchange create"
     method = "PUT"
@@ -75,14 +80,22 @@ class CreateExchange(Action):
     ] = "direct"
     arguments: Arguments = msgspec.field(default_factory=dict)
 
-    def act(self, client: Client) -> DoneView:
+    def act(self, client: Client) -> CheckedView:
         client.declare_exchange(self.name, self.type, arguments=self.arguments or None)
-        return DoneView()
+        if not self.arguments:
+            return CheckedView(1)
+        given = displayable_table(self.arguments)
+        rows = client.inspect("exchanges", vhost=client.address.vhost)
+        stored = next((row["arguments"] for row in rows if row["name"] == self.name), given)
+        if names := [name for name in given if not equivalent(stored.get(name), given[name])]:
+            reason = f"exchange '{self.name}' already exists, and keeps its own value of "
+            return CheckedView(1, True, reason + ", ".join(names))
+        return CheckedView(1)
 
-    def report(self, client: Client, answer: DoneView) -> Report:
-        return Report(
-            f"declared exchange '{self.name}'", {"exchange": self.name, "type": self.type}
-        )
+    def report(self, client: Client, answer: CheckedView) -> Report:
+        text = answer.reason or f"declared exchange '{self.name}'"
+        shown = {"exchange": self.name, "type": self.type}
+        return Report(text, shown, is_incomplete=answer.incomplete)
 
 
 class DeleteExchange(Action):

@@ -72,7 +72,7 @@ class ShowQueue(ReadAction):
 class CreateQueue(Action):
     """Create a queue, unless it already exists.
 
-    An existing queue keeps its arguments. To change its settings, set a policy.
+    An existing queue keeps its arguments. Exits with 1 if it lacks a given one.
     """
 
     command = "queue create"
@@ -121,7 +121,7 @@ class CreateQueue(Action):
             return Report(f"declared queue '{self.name}'", shown)
         text = (
             f"queue '{self.name}' already exists, and keeps its own value of "
-            f"{', '.join(answer.ignored)}: change that with `raftmq policy set`"
+            f"{', '.join(answer.ignored)}: only the start of a worker changes arguments"
         )
         return Report(text, {**shown, "ignored": answer.ignored}, is_incomplete=True)
 

@@ -108,6 +108,18 @@ def test_queue_create_reports_arguments_that_an_existing_queue_lacks(calm_cluste
     assert other.returncode == 1 and "its own value of x-max-length:" in other.stdout
 
 
+def test_exchange_create_reports_arguments_that_an_existing_exchange_lacks(calm_cluster, tmp_path):
+    url = calm_cluster.url.removesuffix("/") + "again"
+
+    def create(alternate):
+        words = ("exchange", "create", "e", "--argument", f"alternate-exchange={alternate}")
+        return raftmq(*words, cwd=tmp_path, RAFTMQ_URL=url)
+
+    assert [create("a").returncode for _ in range(2)] == [0, 0]
+    other = create("b")
+    assert other.returncode == 1 and "its own value of alternate-exchange" in other.stdout
+
+
 def test_dry_run_rejects_the_same_policies_as_the_import(calm_cluster, tmp_path):
     url = calm_cluster.url.removesuffix("/") + "dry"
     policies = [
