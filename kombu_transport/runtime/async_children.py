@@ -12,11 +12,12 @@ import asyncio
 import logging
 import sys
 import sysconfig
+from collections.abc import Iterable
 from contextvars import Context
 from enum import Enum, auto
 from functools import lru_cache
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, ref
 
 logger = logging.getLogger(__name__)
@@ -26,8 +27,6 @@ RECHECK_S: Final = 1.0
 
 _LIBRARIES: Final = tuple({sysconfig.get_path(each) for each in ("stdlib", "purelib", "platlib")})
 _PACKAGE_FOLDERS: Final = ("site-packages", "dist-packages")  #: also the user's and the system's
-_HIDING_TASKS: Final = ("gather", "_AsCompletedIterator.__init__")
-"""The functions of asyncio that wrap coroutines in tasks, which their caller cannot store."""
 
 _OWN_REFERENCES: Final = 3
 """Those to a pending task from the loop, from a loop variable here and from `getrefcount`."""
@@ -35,8 +34,18 @@ _OWN_REFERENCES: Final = 3
 
 class _Kind(Enum):
     OWN = auto()  #: started by the application
-    HIDDEN = auto()  #: likewise, but through one of `_HIDING_TASKS`
+    HIDDEN = auto()  #: likewise, but through `as_completed`, so it cannot be stored
+    GROUPED = auto()  #: likewise, but in a task group
     CLEANUP = auto()
+
+
+class _Child(NamedTuple):
+    kind: _Kind
+    creator: ref[asyncio.Task[Any]] | None
+
+    def running_creator(self) -> asyncio.Task[Any] | None:
+        creator = None if self.creator is None else self.creator()
+        return None if creator is None or creator.done() else creator
 
 
 class Children:
@@ -44,62 +53,73 @@ class Children:
 
     def __init__(self, package: str) -> None:
         self._package = package  #: the task's own, which may be installed beside the libraries
-        self._kinds: WeakKeyDictionary[asyncio.Task[Any], _Kind] = WeakKeyDictionary()
-        #: of the hidden tasks. A caller that outlives the run still needs them
-        self._callers: WeakKeyDictionary[asyncio.Task[Any], ref[Any]] = WeakKeyDictionary()
+        self._children: WeakKeyDictionary[asyncio.Task[Any], _Child] = WeakKeyDictionary()
 
     def __bool__(self) -> bool:
-        return bool(self._kinds)
+        return bool(self._children)
 
     def add(self, task: asyncio.Task[Any], frame: FrameType | None) -> None:
         """Record a task according to the frame that has created it."""
+        if (kind := self._kind_of(frame)) is not None:
+            creator = asyncio.current_task(task.get_loop())
+            self._children[task] = _Child(kind, None if creator is None else ref(creator))
+
+    def _kind_of(self, frame: FrameType | None) -> _Kind | None:
         kind = _Kind.OWN
         while frame is not None and _acts_for_caller(frame):
             if (name := frame.f_code.co_qualname) == "Handle._run":  # as a generator's finalizer
-                return
+                return None
             if name == "shield":
-                self._kinds[task] = _Kind.CLEANUP
-                return
-            if name in _HIDING_TASKS:
+                return _Kind.CLEANUP
+            if name == "_AsCompletedIterator.__init__":
                 kind = _Kind.HIDDEN
+            elif name.startswith("TaskGroup."):
+                kind = _Kind.GROUPED
             frame = frame.f_back
-        if frame is not None and not _is_library(frame, self._package):
-            self._kinds[task] = kind
-            if kind is _Kind.HIDDEN and (caller := asyncio.current_task()) is not None:
-                self._callers[task] = ref(caller)
-        elif frame is not None and frame.f_code.co_name == "__aexit__":
-            self._kinds[task] = _Kind.CLEANUP
+        if frame is None:
+            return None
+        if not _is_library(frame, self._package):
+            return kind
+        return _Kind.CLEANUP if frame.f_code.co_name == "__aexit__" else None
 
-    def pending(self, *, cleanups: bool) -> list[asyncio.Task[Any]]:
-        """Return the unfinished tasks, unless another run is waiting for them."""
-        tasks = (task for task, kind in self._kinds.items() if cleanups or kind != _Kind.CLEANUP)
-        return [each for each in tasks if not (each.done() or _is_shared(each))]
+    def working_for(self, tasks: Iterable[asyncio.Task[Any]]) -> set[asyncio.Task[Any]]:
+        """Return these tasks, those that they wait for, and the cleanups of finished ones."""
+        found = set(tasks)
+        for task, child in self._children.items():  # a creator comes before its children
+            if task.done() or _is_shared(task):
+                continue
+            if child.kind is _Kind.OWN:
+                is_part = not found.isdisjoint(_waiters(task))
+            elif (creator := child.running_creator()) is None:
+                is_part = child.kind is not _Kind.GROUPED  # that group belongs to another task
+            else:
+                is_part = creator in found
+            if is_part:
+                found.add(task)
+        return found
 
     def abandoned(self) -> list[asyncio.Task[Any]]:
         """Return the application's unfinished tasks to which it has no reference."""
         found = []
-        for reference in self._kinds.keyrefs():
+        for reference in self._children.keyrefs():
             if (task := reference()) is None:
                 continue
+            child = self._children[task]
             if task.done():
-                del self._kinds[task]
-            elif (kind := self._kinds[task]) is _Kind.HIDDEN and not self._is_needed(task):
-                found.append(task)
-            elif kind is _Kind.OWN and sys.getrefcount(task) <= _OWN_REFERENCES:
+                del self._children[task]
+            elif child.kind is _Kind.HIDDEN or (child.kind is _Kind.OWN and _outlives_gather(task)):
+                if child.running_creator() is None and not _is_shared(task):
+                    found.append(task)
+            elif child.kind is _Kind.OWN and sys.getrefcount(task) <= _OWN_REFERENCES:
                 found.append(task)
                 if not task.cancelling():
                     _warn_once(getattr(task.get_coro(), "__qualname__", "coroutine"))
         return found
 
-    def _is_needed(self, task: asyncio.Task[Any]) -> bool:
-        """Return whether the result of a hidden task may still be awaited."""
-        caller = self._callers[task]() if task in self._callers else None
-        return any(each is not None and not each.done() for each in (caller, _gathering(task)))
-
     def cancel_when_abandoned(self, loop: asyncio.AbstractEventLoop, checks: int = 0) -> None:
         """Cancel each remaining task once a traceback or a call in progress no longer holds it."""
         for task in self.abandoned():
-            del self._kinds[task]
+            del self._children[task]
             task.cancel()
         if self:
             delay_s = RECHECK_S * 2 ** min(checks, 6)
@@ -117,18 +137,22 @@ def _warn_once(function: str) -> None:
     )
 
 
-def _gathering(task: asyncio.Task[Any]) -> Any:
-    """Return the future of the task's `gather`, which may be stored or shielded, or None."""
+def _outlives_gather(task: Any) -> bool:
+    """Return whether the task is part of a `gather` that has failed, and still refers to it."""
     for callback, _ in task._callbacks or ():
         if getattr(callback, "__qualname__", "") == "gather.<locals>._done_callback":
-            cells = zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True)
-            return next((cell.cell_contents for name, cell in cells if name == "outer"), None)
-    return None
+            cells = dict(zip(callback.__code__.co_freevars, callback.__closure__, strict=True))
+            if cells["outer"].cell_contents.done():
+                return True
+    return False
+
+
+def _waiters(task: asyncio.Task[Any]) -> Iterable[object]:
+    return getattr(task, "_asyncio_awaited_by", None) or ()
 
 
 def _is_shared(task: asyncio.Task[Any]) -> bool:
-    waiters = getattr(task, "_asyncio_awaited_by", None) or ()
-    return any(_run_of(each) is not _run_of(task) for each in waiters)
+    return any(_run_of(each) is not _run_of(task) for each in _waiters(task))
 
 
 def _run_of(task: Any) -> object:

@@ -22,6 +22,7 @@ import asyncio
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from concurrent import futures
 from concurrent.futures import Executor, Future
@@ -226,6 +227,9 @@ class SteppedCoroutine(Coroutine[Any, Any, Any]):
         while hasattr(coroutine, "throw") and _survives_throws(coroutine):
             # It would catch `GeneratorExit` too, and might loop forever in the garbage collector.
             Process._never_finalized.append(coroutine)
+            for local in getattr(getattr(coroutine, "cr_frame", None), "f_locals", {}).values():
+                if isinstance(local, asyncio.Task):  # it would count as stored
+                    local.cancel()
             coroutine = getattr(coroutine, "cr_await", None)
         raise asyncio.CancelledError
 
@@ -484,7 +488,7 @@ class AsyncRun(Executor):
     def _cancel_again(self, repeats: int) -> None:
         self._is_forced = True
         children = self._scope.children
-        tasks = {*self._tasks, *(children.pending(cleanups=True) if children else ())}
+        tasks = children.working_for(self._tasks) if children else self._tasks
         for task in tasks:
             task.cancel()
         if repeats == 0:
@@ -499,10 +503,12 @@ class AsyncRun(Executor):
             return
         self.coroutine.close()  # it may not have started
         if children := self._scope.children:
-            left = children.pending(cleanups=False) if self._is_insisting else children.abandoned()
+            if self._is_insisting and self._error is not None:
+                traceback.clear_frames(self._error.__traceback__)  # locals do not count as stored
+            left = children.abandoned()
             for task in left:
                 task.cancel()
-            for task in children.pending(cleanups=True) if self._is_insisting else left:
+            for task in children.working_for(left) if self._is_insisting else left:
                 task.add_done_callback(self._forget)
                 self._tasks.add(task)
         self._forget(main)

@@ -125,6 +125,64 @@ def test_dropped_coroutine_releases_what_it_holds(body):
     assert AsyncRun(connection.acquire()).wait([])
 
 
+@pytest.mark.parametrize(
+    "rest", [lambda: asyncio.sleep(FOREVER_S), hang_in_cleanup, lambda: poll([]), None]
+)
+def test_stored_child_continues_to_serve_other_runs_but_a_local_one_ends(rest):
+    stored, ended, requests = [], [], asyncio.Queue()
+
+    async def serve():
+        async with asyncio.TaskGroup() as group:
+            [reply] = await asyncio.gather(await_task(group.create_task(requests.get())))
+        reply.set_result("served")
+
+    async def await_task(task):
+        return await asyncio.shield(asyncio.wait_for(task, FOREVER_S))
+
+    async def heartbeat():
+        try:
+            await asyncio.sleep(FOREVER_S)
+        finally:
+            ended.append(True)
+
+    async def work():
+        local = asyncio.create_task(heartbeat())
+        await (asyncio.sleep(0.01) if rest is None else rest())
+        return local.done()
+
+    async def body():
+        stored.append(asyncio.create_task(serve()))
+        await work()
+
+    async def ask():
+        requests.put_nowait(reply := asyncio.Future())
+        return await asyncio.wait_for(reply, WAIT_S)
+
+    expected = type(None) if rest is None else TimeLimitExceeded
+    assert outcome_of(body(), [] if rest is None else None) is expected
+    assert AsyncRun(ask()).wait([]) == "served"
+    eventually(lambda: ended, WAIT_S, "the local child to end")
+
+
+def test_parts_of_a_failed_gather_end_with_the_run_but_a_stored_gather_continues():
+    stored, parts, go = [], [], asyncio.Event()
+
+    async def fail():
+        raise KeyError
+
+    async def body():
+        stored.append(asyncio.gather(go.wait(), go.wait()))
+        parts.extend(asyncio.create_task(each) for each in (go.wait(), fail()))
+        await asyncio.gather(*parts)
+
+    async def collect():
+        go.set()
+        return await stored[0]
+
+    assert outcome_of(body(), []) is KeyError and parts[0].cancelled()
+    assert AsyncRun(collect()).wait([]) == [True, True]
+
+
 @pytest.mark.parametrize("way", [run_sync, asyncio.to_thread])
 def test_hard_limit_stops_an_async_task_that_the_task_has_called(way):
     inner = hang_in_cleanup()
