@@ -1,7 +1,8 @@
 """Applies the arguments of a worker's queues and exchanges when the worker starts.
 
 Producers, reconnecting workers and `add_consumer` change nothing, because during a deploy they may
-run either the old or the new code.
+run either the old or the new code. A queue's consumers decide about it. Only if it has none, like a
+delay queue, does any worker that has it in `task_queues`.
 """
 
 import logging
@@ -9,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, NamedTuple
 
-from amqp.exceptions import NotFound, PreconditionFailed
+from amqp.exceptions import NotFound, PreconditionFailed, ResourceLocked
 from kombu import Exchange, Queue
 
 from broker.wire.arguments import BOUNDS, EXCHANGE_TYPE, AppliedArguments
@@ -28,13 +29,14 @@ class _Declared(NamedTuple):
     arguments: dict[str, Any]
     is_exchange: bool
     auto_delete: bool
+    is_consumed: bool = True
 
     def __str__(self) -> str:
         return f"{'Exchange' if self.is_exchange else 'Queue'} {self.name!r}"
 
 
 def apply_arguments(consumer: Any) -> None:
-    """Apply the arguments of the queues that a worker has declared, and of their exchanges."""
+    """Apply the arguments of a worker's queues, and of the exchanges of those it consumes."""
     if consumer.task_consumer is None:  # the application has removed Celery's bootstep
         return
     app, channel = consumer.app, consumer.task_consumer.channel
@@ -42,26 +44,29 @@ def apply_arguments(consumer: Any) -> None:
 
     def apply(each: _Declared) -> None:
         try:
+            if not each.is_consumed and channel.queue_declare(each.name, True).consumer_count:
+                return
             applied = channel.apply_arguments(
                 each.name, application, each.arguments, is_exchange=each.is_exchange
             )
-        except NotFound:
-            pass  # it was deleted in the meantime, so the next declaration creates it
+        except NotFound, ResourceLocked:
+            pass  # the next declaration creates it, or it is exclusive to another client
         except PreconditionFailed:
             pass  # the cluster's upgrade is unfinished, and declarations have logged any difference
         else:
             _log(each, applied)
 
     queues = [queue for queue in consumer.task_consumer.queues if not queue.no_declare]
+    consumed = {queue.name: queue for queue in queues}
     declared = [
         *(
-            _Declared(queue.name, arguments_of(queue), False, bool(queue.auto_delete))
-            for queue in queues
-            if not queue.exclusive
+            _Declared(name, arguments_of(queue), False, bool(queue.auto_delete), name in consumed)
+            for name, queue in {**app.amqp.queues, **consumed}.items()
+            if not (queue.exclusive or queue.no_declare)
         ),
         *_exchanges(queues, app.amqp.queues.values()),
     ]
-    if len(queues) < QUEUES_MIN:
+    if len(declared) < QUEUES_MIN:
         for each in declared:
             apply(each)
     else:
@@ -107,8 +112,14 @@ def _log(declared: _Declared, applied: AppliedArguments) -> None:
             for name in changed
         )
         may_wait = any(name in BOUNDS and name in after for name in changed)
-        note = " A stricter limit takes effect once it would drop no message." if may_wait else ""
+        note = (
+            " If a limit is now stricter, it takes effect once it would drop no message."
+            if may_wait
+            else ""
+        )
         logger.warning("%s: changed %s.%s", declared, changes, note)
+    if not declared.is_consumed:
+        return
     if applied.unowned:
         logger.warning(
             "%s keeps %s, which neither this worker nor an earlier one has set. To remove an "

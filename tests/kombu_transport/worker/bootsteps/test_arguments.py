@@ -133,6 +133,14 @@ def test_only_the_start_of_the_same_application_removes_arguments(site):
     assert late.process.poll() is None
 
 
+def test_queue_without_consumers_follows_workers_that_only_name_it(site):
+    site.client.declare_queue("work", arguments={f"x-{name}": OLD[name] for name in OLD})
+    assert "Queue 'work': changed" in site.worker("new", "new", queue="idle").log()
+    site.expect(NEW, 0)
+    site.worker("rollback", "old", queue="idle")
+    site.expect(OLD, 0)
+
+
 def test_deploy_can_change_exchange_type_durability_and_priorities(site):
     def kind():
         rows = site.client.inspect("exchanges", vhost=site.client.address.vhost)
