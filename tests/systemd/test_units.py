@@ -5,6 +5,7 @@ import pytest
 from tests.systemd.application import Application
 from tests.systemd.machines import poll, power_on
 from tests.systemd.operations import (
+    assert_rejected,
     backups,
     create_cluster,
     unit_property,
@@ -97,6 +98,28 @@ def test_stopped_node_does_not_return_with_its_volume(machine):
     wait_for_failed_starts(machine, 1)
     machine.run(f"systemctl stop raftmq; {ATTACH}; mount -a")
     assert_stopped(machine)
+
+
+def test_uninstall_does_not_claim_to_delete_an_unmounted_volume(machine):
+    create_cluster(machine, machine)
+    machine.run("""
+        systemctl disable --now raftmq-backup.timer
+        systemctl stop raftmq raftmq-backup
+        umount /var/lib/raftmq
+        echo '# /srv/old /var/lib none bind 0 0' >> /etc/fstab
+        echo '/srv/b /var/lib/raftmq-backup/a\\040b/ none bind,noauto 0 0' >> /etc/fstab""")
+    uninstall = "raftmq uninstall --force --yes"
+    for options, volume in (
+        ("--delete-data", "/var/lib/raftmq"),
+        ("--delete-data --dry-run", "/var/lib/raftmq"),
+        ("--delete-backups", "/var/lib/raftmq-backup/a b"),
+    ):
+        assert_rejected(machine, f"{uninstall} {options}", f"{volume} is in /etc/fstab")
+    assert "Keeping /var/lib/raftmq," in machine.run(uninstall)
+    assert_rejected(machine, f"{uninstall} --delete-data", "not mounted")
+    assert machine.run("ls -A /srv/volume") != ""
+    machine.run(f"mount /var/lib/raftmq; {uninstall} --delete-data")
+    assert machine.run("ls -A /srv/volume") == ""
 
 
 def test_node_stays_stopped_with_a_required_unit_that_is_no_volume(machine):

@@ -5,6 +5,7 @@ therefore still finds both, and needs no check once the node has no settings to 
 """
 
 import os
+import re
 import shutil
 import time
 from contextlib import suppress
@@ -54,9 +55,15 @@ def uninstall_node(
             )
         installed = Changes(_ROOT, record) if record else None
         settings = installed.read_settings(layout.SETTINGS) if installed else {}
+        stored = {DATA: delete_data, BACKUPS: delete_backups}
+        for path in (path for path in stored if stored[path]):
+            if volume := _missing_volume(path):
+                raise ConfigError(
+                    f"cannot delete everything in {path}, because {volume} is in /etc/fstab but is "
+                    "not mounted: mount it, or remove that entry if the volume is gone"
+                )
         if record is not None and settings and not force:
             _check_removed(record.node, http_addresses(settings))
-        stored = {DATA: delete_data, BACKUPS: delete_backups}
         # While the units run, they can still write to an empty directory.
         emptied = [path for path in stored if stored[path] and (settings or _entries(path))]
         files = _installed_files(installed) if installed else []
@@ -68,7 +75,8 @@ def uninstall_node(
             confirm(f"{risk}Delete {listed}?", yes=yes, alone=not (emptied or force))
             _delete(record, emptied, files)
             echo(f"Deleted {listed}.")
-        for path in (path for path in stored if path not in emptied and _entries(path)):
+        kept = (path for path in stored if path not in emptied)
+        for path in (path for path in kept if _entries(path) or _missing_volume(path)):
             option = "--delete-backups" if path == BACKUPS else "--delete-data"
             echo(f"Keeping {path}, which has task data and password hashes; {option} deletes it.")
         data = settings.get(variable("data_dir"), "")
@@ -88,6 +96,26 @@ def _installed_files(installed: Changes) -> list[Path]:
     own = filter(installed.is_edited, (layout.CA, layout.CERTIFICATE, layout.KEY))
     kept = {_ROOT / name for name in own}
     return [path for name in _FILES if (path := _ROOT / name).exists() and path not in kept]
+
+
+def _missing_volume(directory: Path) -> Path | None:
+    """Return a mount point at, above or below a directory whose volume is not mounted."""
+    directory = directory.resolve()
+    expected = {path.resolve() for path in _mount_points(Path("/etc/fstab"))}
+    for path in sorted(expected - _mount_points(Path("/proc/self/mounts"))):
+        if directory.is_relative_to(path) or path.is_relative_to(directory):
+            return path
+    return None
+
+
+def _mount_points(table: Path) -> set[Path]:
+    """Return the mount points in a file with the format of fstab(5)."""
+    lines = os.fsdecode(table.read_bytes()).splitlines() if table.exists() else []
+    return {
+        Path(re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), fields[1]))
+        for fields in map(str.split, lines)
+        if len(fields) > 1 and not fields[0].startswith("#") and fields[1].startswith("/")
+    }
 
 
 def _check_removed(node: str, addresses: list[str]) -> None:
