@@ -9,7 +9,7 @@ The key lists the arguments alphabetically by name, with defaults applied and va
 JSON. As a result, 1, 1.0 and "1" are all distinct, but a tuple equals a list. Values that JSON
 cannot represent are prefixed with their type, as in date(2027-01-01). Everything collected by
 `**kwargs` counts as a single argument with that name. A default that cannot be encoded is written
-as default(), with a name inside if it has one, as a sentinel, an enum or a function does.
+as default(), with its name or value inside if that is stable, as for an enum, a function or a path.
 """
 
 import datetime
@@ -18,12 +18,17 @@ import enum
 import functools
 import inspect
 import json
+import re
 import uuid
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from importlib import import_module
 from types import EllipsisType, ModuleType
 from typing import Any, Concatenate, Final, overload
+lazy from fractions import Fraction
+lazy from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+lazy from pathlib import PurePath
+lazy from zoneinfo import ZoneInfo
 
 from broker.client.scopes import has_django_tenants, public_queries, scoped_name
 from broker.client.session.checks import (
@@ -116,14 +121,14 @@ def name_of_call(
         except (TypeError, ValueError, RecursionError) as error:
             parameter = signature.parameters.get(one)
             is_default = parameter is not None and value is parameter.default
-            if not is_default or one in captured:
+            text = _encode_stable_default(value) if is_default else ""
+            if not text and (not is_default or one in captured):
                 advice = "pass name=, " if is_default else ""
                 raise InvalidArgument(
                     f"{option}: argument {one!r} cannot be part of a key ({error}): {advice}list "
                     "only the relevant arguments, or pass a function that returns the key"
                 ) from error
-            text = f"default({_name_of_default(value)})"
-        texts.append(f"{one}={text}")
+        texts.append(f"{one}={text or 'default()'}")
     return f"({','.join(texts)})"
 
 
@@ -142,11 +147,24 @@ def _arguments(
     return bound.arguments, ""
 
 
+def _encode_stable_default(value: Any) -> str:
+    """Encode a default that `_encode_value` rejects, or return "" if a part has no stable form."""
+
+    def encode(part: Any) -> str:
+        name = _name_of_default(part)
+        return f"default({name})" if name else _encode_value(part, encode)
+
+    try:
+        return encode(value)
+    except TypeError, ValueError, RecursionError:
+        return ""
+
+
 def _name_of_default(value: Any) -> str:
     """Return a name that identifies the value in every process, or "". A `repr` may not."""
     if isinstance(value, sentinel):
         return value.__name__
-    if type(value) is datetime.timedelta:
+    if type(value) in (datetime.timedelta, datetime.timezone, complex, range):
         return repr(value)
     if isinstance(value, enum.Enum):
         kind = type(value)
@@ -154,6 +172,13 @@ def _name_of_default(value: Any) -> str:
     if (inspect.isroutine(value) or inspect.isclass(value)) and not _hidden_state(value):
         name: str = getattr(value, "__qualname__", "")
         return "" if not name or "<" in name else f"{getattr(value, '__module__', '')}.{name}"
+    if isinstance(value, re.Pattern):  # its `repr` is truncated
+        return f"Pattern({_encode_value(value.pattern)},{value.flags})"
+    for base in (PurePath, Fraction, IPv4Address, IPv4Network, IPv6Address, IPv6Network):
+        if isinstance(value, base):
+            return f"{base.__name__}({_encode_value(str(value))})"
+    if isinstance(value, ZoneInfo) and value.key:
+        return f"ZoneInfo({value.key})"
     return ""
 
 
@@ -167,24 +192,25 @@ def _captured_defaults(function: Callable[..., Any]) -> list[str]:
     is_repeated = old is not new and getattr(old, "__code__", None) is new.__code__
     if not is_repeated and "<locals>" not in function.__qualname__:
         return []
-    return [
-        name
-        for name, each in read_signature(function).parameters.items()
-        if type(each.default) not in _MARKERS and not _name_of_default(each.default)
-    ]
+    parameters = read_signature(function).parameters
+    return [name for name, each in parameters.items() if type(each.default) not in _MARKERS]
 
 
-def _encode_value(value: Any) -> str:
-    """Encode a value as JSON, or as `type(value)` for the types that JSON lacks."""
+def _encode_value(value: Any, encode: Callable[[Any], str] | None = None) -> str:
+    """Encode a value as JSON, or as `type(value)` for the types that JSON lacks.
+
+    `encode` replaces this function for the members of a container.
+    """
     if value is None or isinstance(value, str | int | float):
         return json.dumps(value, ensure_ascii=False)
+    encode = encode or _encode_value
     if isinstance(value, list | tuple):
-        return f"[{','.join(map(_encode_value, value))}]"
+        return f"[{','.join(map(encode, value))}]"
     if isinstance(value, DICT_TYPES):
-        pairs = sorted(f"{_encode_value(key)}:{_encode_value(one)}" for key, one in value.items())
+        pairs = sorted(f"{encode(key)}:{encode(one)}" for key, one in value.items())
         return f"{{{','.join(pairs)}}}"
     if isinstance(value, set | frozenset):
-        return f"set({','.join(sorted(map(_encode_value, value)))})"
+        return f"set({','.join(sorted(map(encode, value)))})"
     if isinstance(value, bytes):
         return f"bytes({value.hex()})"
     for kind in _PLAIN:

@@ -4,9 +4,14 @@ import datetime
 import enum
 import http
 import json
+import re
 import uuid
 from decimal import Decimal
+from fractions import Fraction
+from ipaddress import ip_address, ip_network
+from pathlib import Path
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 from hypothesis import given
@@ -86,6 +91,18 @@ class Mode(enum.Enum):
         (Mode.FAST, f"default({__name__}.Mode.FAST)"),
         (json.dumps, "default(json.dumps)"),
         (dict, "default(builtins.dict)"),
+        (Path("/srv/a"), 'default(PurePath("/srv/a"))'),
+        (re.compile("a+", re.IGNORECASE), 'default(Pattern("a+",34))'),
+        (Fraction(1, 3), 'default(Fraction("1/3"))'),
+        (ip_address("::1"), 'default(IPv6Address("::1"))'),
+        (ip_network("127.0.0.0/8"), 'default(IPv4Network("127.0.0.0/8"))'),
+        (ZoneInfo("Europe/Paris"), "default(ZoneInfo(Europe/Paris))"),
+        (datetime.UTC, "default(datetime.timezone.utc)"),
+        (range(3), "default(range(0, 3))"),
+        (1j, "default(1j)"),
+        ({"in": (Path("a"), 1)}, '{"in":[default(PurePath("a")),1]}'),
+        ({Path("b"), Path("a")}, 'set(default(PurePath("a")),default(PurePath("b")))'),
+        ([Path("a"), object()], "default()"),
         (http.HTTPStatus.OK, "200"),
         (None, "null"),
     ],
@@ -96,7 +113,7 @@ def test_default_need_not_be_serializable(default: Any, text: str) -> None:
     assert key_of(None, run, (1,), {}) == f"(since={text},user=1)"
     assert key_of(None, run, (1, default), {}) == f"(since={text},user=1)"
     assert key_of("since", run, (1,), {}) == f"(since={text})"
-    assert key_of("since", run, (1, text), {}) == f'(since="{text}")'
+    assert key_of("since", run, (1, text), {}) == f"(since={json.dumps(text)})"
     with pytest.raises(InvalidArgument, match="'since'"):
         key_of(None, run, (1, object()), {})
 
