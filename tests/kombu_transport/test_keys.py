@@ -248,6 +248,11 @@ def test_hold_pauses_only_its_own_key(
         assert held.id in listed and '"success"' not in listed
         assert "HOLDS" in run(triple, "task stats --task hold_once")
 
+        held = tasks.hold_once.delay(str(tmp_path / "keyless"), 0.01)
+        eventually(lambda: len(history()) > 1, SOON_S, "both runs without a key")
+        paused = "paused its queue's tasks without a fairness key for 0.01 s"
+        assert history()[1] == ("hold", "", paused)
+
 
 def test_long_task_counts_toward_rate_limit_only_at_start(triple: Cluster, tmp_path: Path) -> None:
     """With late acknowledgement, the worker must report the start to the broker."""
