@@ -65,6 +65,14 @@ class AwaitableGroupResult(GroupResult):
         return _await_result(self)
 
 
+class _TaskWithoutArguments[R](Protocol):
+    """Matches a task whose parameters are all optional, which `Task[[], R]` would not."""
+
+    def delay(self) -> AsyncResult[R]: ...
+
+    def signature(self) -> object: ...  # a signature has `delay` too
+
+
 class _Chained(Protocol):
     """Matches the dictionary that mypy infers for `a.s() | b.s()` if their results differ.
 
@@ -95,7 +103,11 @@ async def run_sync[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs:
 @overload
 async def send(task: WithoutStubs, /, **options: Any) -> Any: ...
 @overload
-async def send[R](task: Task[..., R], /, **options: Any) -> AwaitableResult[R]: ...
+async def send[R](task: Task[..., R], /, *, args: Any, **options: Any) -> AwaitableResult[R]: ...
+@overload
+async def send[R](task: Task[..., R], /, *, kwargs: Any, **options: Any) -> AwaitableResult[R]: ...
+@overload
+async def send[R](task: _TaskWithoutArguments[R], /, **options: Any) -> AwaitableResult[R]: ...
 @overload
 async def send(task: group | chunks, /, **options: Any) -> AwaitableGroupResult: ...
 @overload

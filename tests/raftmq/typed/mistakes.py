@@ -81,6 +81,10 @@ async def awaiting() -> None:
     assert_type(await wait(result), str)
     assert_type(await wait(tasks.export.delay(1), timeout=5), list[int])
     assert_type(await (await send(tasks.render, args=["home"])), int)
+    assert_type(await (await send(tasks.render, kwargs={"page": "home"})), int)
+    assert_type(await (await send(tasks.clean_up, countdown=1)), int)
+    await send(tasks.render)  # wrong
+    await send(tasks.fetch, countdown=1)  # wrong
     assert_type(await (await send(tasks.summarize.s({}))), dict[str, Any])
     assert_type(await wait(tasks.summarize.delay({})), dict[str, Any])
     members = await send(group(tasks.sync.s(1)))

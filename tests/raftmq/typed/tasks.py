@@ -80,6 +80,11 @@ def summarize(options: dict[str, Any]) -> dict[str, Any]:
     return options
 
 
+@shared_task
+def clean_up(days: int = 7) -> int:
+    return days
+
+
 @resource
 async def connection() -> AsyncIterator[bytes]:
     yield b"open"
