@@ -1,6 +1,7 @@
 """Validates changes for a dry run, with the code that the cluster would run for them."""
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import msgspec
@@ -14,7 +15,7 @@ from broker.client.session.sender import Build
 from broker.config import Config
 from broker.core.metadata.topology import Topology
 from broker.core.metadata.users import user_error
-from broker.core.sessions.checks import check_fields
+from broker.core.sessions.checks import check_fields, grants_error
 from broker.core.sessions.roles import MINIMUM_ROLE
 from broker.core.shard.contract import Context, Refusal
 from broker.core.shard.limits import LIMIT_MAX, Limits
@@ -27,7 +28,9 @@ from broker.wire.plans import Caller, OperationRefused
 from broker.wire.rate_spellings import with_canonical_rates
 from broker.wire.set_aside import PausedTask
 
-_UNCOUNTED: Final = Limits(LIMIT_MAX, LIMIT_MAX, LIMIT_MAX, policies_max=LIMIT_MAX)
+_UNCOUNTED: Final = Limits(
+    LIMIT_MAX, LIMIT_MAX, LIMIT_MAX, name_bytes_max=LIMIT_MAX, policies_max=LIMIT_MAX
+)
 
 
 def read_allowance(client: Client) -> Allowance:
@@ -67,6 +70,14 @@ def require_capacity(
             )
 
 
+@dataclass
+class RehearsedCluster:
+    """The state that the rehearsals of several virtual hosts share."""
+
+    vhosts: set[str] = field(default_factory=set)  #: those with declarations
+    new_limits: dict[str, int] = field(default_factory=dict)
+
+
 class Rehearsal(TopologyCalls, AccessCalls):
     """Stands in for a client, and applies its changes to a copy of one virtual host.
 
@@ -80,9 +91,10 @@ class Rehearsal(TopologyCalls, AccessCalls):
         queues: Iterable[str] = (),
         exchanges: Iterable[tuple[str, str]] = (),
         paused_tasks: Iterable[PausedTask] = (),
+        cluster: RehearsedCluster | None = None,
     ) -> None:
         """Start from the existing objects that matter. An exchange is given as (name, type)."""
-        self.address = client.address
+        self.address, self._cluster = client.address, cluster or RehearsedCluster()
         self.allowance = allowance = read_allowance(client)
         self._config = Config(
             name_bytes_max=allowance.name_bytes_max, header_bytes_max=allowance.header_bytes_max
@@ -106,8 +118,11 @@ class Rehearsal(TopologyCalls, AccessCalls):
             check_fields(operation, self._config)
         except OperationRefused as refused:
             raise refusal(refused.code, str(refused)) from None
+        most = self._cluster.new_limits.get("name_bytes_max", self.allowance.cluster_name_bytes_max)
+        self._context.limits = msgspec.structs.replace(_UNCOUNTED, name_bytes_max=most)
         if isinstance(outcome := self._apply(operation), Refusal):
             raise refusal(outcome.code, outcome.text)
+        self._cluster.vhosts.update(self._topology.vhosts())
         return "", 0, 0  # the answer to a queue's declaration; the other calls ignore theirs
 
     def _apply(self, operation: Any) -> object:
@@ -132,7 +147,9 @@ class Rehearsal(TopologyCalls, AccessCalls):
                 pause = convert_struct(c.TaskPause, operation, caller, rate=None, by="")
                 return topology.pause_task(vhost, pause)
             case p.SetUser():
-                fault = user_error(operation.name, operation.grants or {}, is_new=operation.new)
+                grants = operation.grants or {}
+                fault = user_error(operation.name, grants, is_new=operation.new)
+                fault = fault or grants_error(grants, self._config, self._cluster.vhosts)
                 return Refusal(Code.INVALID_ARGUMENT, fault) if fault else None
         match command := c.command_for(operation, caller):
             case c.ExchangeDeclare():

@@ -239,7 +239,8 @@ class Allowance(msgspec.Struct, frozen=True, kw_only=True):
 
     role: Role = Role.ADMIN  #: in the session's virtual host
     is_restricted: bool = False  #: the session needs a login
-    name_bytes_max: int = 255
+    name_bytes_max: int = 255  #: the node's setting
+    cluster_name_bytes_max: int = 255  #: the cluster's limit, which only declarations obey
     header_bytes_max: int = 1 << 20
     usage: list[tuple[str, int, int]] = []  #: (name of a limit, objects in the cluster, limit)
 

@@ -1,5 +1,6 @@
 """Checks the names, prefetch windows and argument tables in operations against size limits."""
 
+from collections.abc import Container, Mapping
 from functools import cache
 from typing import Final
 
@@ -49,6 +50,19 @@ def check_fields(operation: ClientOperation, limits: Config) -> None:
         size, most = len(encode_arguments(arguments)), limits.header_bytes_max
         if size > most:
             reject_if(f"{table} are {size} bytes in total; the limit is {most} (header_bytes_max)")
+
+
+def grants_error(grants: Mapping[str, int], limits: Config, vhosts: Container[str]) -> str:
+    """Return an error message if a grant's virtual host is invalid. `vhosts` are those in use."""
+    for vhost, role in grants.items():
+        if fault := limits.length_error("vhost", vhost, "name_bytes_max"):
+            return fault
+        if vhost != vhost.strip() and role and vhost not in vhosts:
+            return (
+                f"virtual host '{vhost}' does not exist, and its name has leading or trailing "
+                "whitespace"
+            )
+    return ""
 
 
 @cache

@@ -300,7 +300,8 @@ class Operations:
         return Allowance(
             role=self._access.role(caller.session, caller.vhost),
             is_restricted=self._access.is_restricted(caller.session),
-            name_bytes_max=min(config.name_bytes_max, limits.name_bytes_max),
+            name_bytes_max=config.name_bytes_max,
+            cluster_name_bytes_max=limits.name_bytes_max,
             header_bytes_max=config.header_bytes_max,
             usage=[*usage, ("users", sum(1 for _ in cluster.access), USERS_MAX)],
         )

@@ -12,6 +12,7 @@ import msgspec
 from broker import protocol as p
 from broker.core.cluster.cluster import Cluster
 from broker.core.metadata.users import user_error
+from broker.core.sessions.checks import grants_error
 from broker.core.sessions.logins import LOCAL, ClientAuth
 from broker.core.sessions.sessions import LocalSessions
 from broker.core.shard.contract import Refusal
@@ -223,12 +224,4 @@ class AccessRules:
             return "invalid password hash: create it with `broker.security.credentials`"
         if password is not None and (fault := cost_error(password.cost)):
             return fault
-        for vhost, role in (operation.grants or {}).items():
-            if fault := limits.length_error("vhost", vhost, "name_bytes_max"):
-                return fault
-            if vhost != vhost.strip() and role and vhost not in self._cluster.topology.vhosts():
-                return (
-                    f"virtual host '{vhost}' does not exist, and its name has leading or trailing "
-                    "whitespace"
-                )
-        return ""
+        return grants_error(grants or {}, limits, self._cluster.topology.vhosts())

@@ -169,3 +169,35 @@ def test_dry_run_of_an_import_rejects_the_same_entries(cluster, both, tmp_path, 
     assert len(planned["failed"]) == len(imported["failed"])
     if user == "admin":
         assert planned["failed"] == imported["failed"]
+
+
+@pytest.fixture
+def rejected_entries(both, tmp_path):
+    """Return a function that imports definitions, and returns the errors that both runs report."""
+
+    def rejected_entries(**definitions):
+        (tmp_path / "in.json").write_text(json.dumps(definitions))
+        runs = both("definitions", "import", "in.json", "--json")
+        planned, imported = (json.loads(each.out)["failed"] for each in runs)
+        assert planned == imported
+        return [error.split("'")[1] for error in planned]
+
+    return rejected_entries
+
+
+def test_dry_run_of_an_import_applies_its_limit_on_names(rejected_entries):
+    queues = [{"name": "8 bytes."}, {"name": "9 bytes.."}]
+    lowered = rejected_entries(
+        limits={"name_bytes_max": 8}, queues=queues, users=[{"name": "not declared"}]
+    )
+    kept = rejected_entries(queues=queues)
+    raised = rejected_entries(limits={"name_bytes_max": 255}, queues=queues)
+    assert (lowered, kept, raised) == (["9 bytes.."], ["9 bytes.."], [])
+
+
+def test_dry_run_of_an_import_checks_the_virtual_hosts_of_grants(rejected_entries):
+    vhosts = {"missing": " missing", "long": "v" * 256, "old": " old", "new": " new"}
+    assert rejected_entries(queues=[{"name": "q", "vhost": " old"}]) == []
+    users = [{"name": name, "grants": {vhost: "app"}} for name, vhost in vhosts.items()]
+    queues = [{"name": "q", "vhost": " new"}]
+    assert rejected_entries(queues=queues, users=users) == ["missing", "long"]
