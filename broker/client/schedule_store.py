@@ -32,6 +32,7 @@ from broker.client.schedules import (
 from broker.client.session.checks import chunked, decode_or_none, truncate_with_hash
 from broker.errors import Code, ContentTooLarge, DeadlineExceeded, refusal
 from broker.wire.cache import APPLICATIONS_KEY, ENTRIES_CACHE, RUNS_CACHE, ScheduleEdit
+from broker.wire.lasting_limits import LastingLimit
 lazy from broker.client.cache.cache import Cache
 lazy from broker.client.client import Client
 
@@ -238,7 +239,7 @@ class ScheduleStore:
             entry = self._editable(name, old, is_in_code)
             runs = [each for each in entry.runs if each > sent_us]
             if len(runs) >= REQUESTED_RUNS_MAX:
-                text = f"{len(runs)} runs of entry {name!r} are waiting; start a scheduler"
+                text = LastingLimit.REQUESTED_RUNS.format(len(runs), repr(name))
                 raise refusal(Code.RESOURCE_EXHAUSTED, text)
             requested_us = max(self._now_us(), max(entry.runs, default=sent_us) + 1)
             return replace(entry, runs=(*runs, requested_us))
@@ -296,7 +297,7 @@ class ScheduleStore:
                 if self._entries.run(put, None):
                     return changed
             except ContentTooLarge as error:
-                text = f"the schedule is full; delete entries or shorten their arguments ({error})"
+                text = LastingLimit.SCHEDULE.format(error)
                 raise refusal(Code.RESOURCE_EXHAUSTED, text) from None
         raise AssertionError("unreachable: _attempts raises")
 

@@ -1,12 +1,12 @@
 """Converts return values and exceptions to HTTP responses."""
 
-import re
 from typing import Final, NamedTuple
 
 import msgspec
 from aiohttp import web
 
 from broker.errors import Code, ConfigError, Refused, StorageFull, Unavailable
+from broker.wire.lasting_limits import is_lasting_limit
 
 HTTP_STATUS: Final[dict[int, int]] = {
     Code.ACCESS_REFUSED: 403,
@@ -18,12 +18,6 @@ HTTP_STATUS: Final[dict[int, int]] = {
     Code.RESOURCE_EXHAUSTED: 503,
     Code.NOT_IMPLEMENTED: 501,
 }
-
-_LASTING_LIMITS: Final = re.compile(
-    r"limit of \d+ (queues|exchanges|bindings|policies|users|cached keys)\b|unmute a warning"
-    r"|task names are paused|the schedule is full|; start a scheduler$"
-)
-"""The limits that stay reached until an operator acts. They share their code with backpressure."""
 
 
 class BadRequest(ValueError):
@@ -47,7 +41,7 @@ def exception_response(fault: Exception) -> web.Response | None:
     match fault:
         case StorageFull():
             return error(507, str(fault))
-        case Refused(code=Code.RESOURCE_EXHAUSTED) if _LASTING_LIMITS.search(fault.text):
+        case Refused(code=Code.RESOURCE_EXHAUSTED) if is_lasting_limit(fault.text):
             return error(409, str(fault))
         case Refused():
             return error(HTTP_STATUS.get(fault.code, 400), str(fault))

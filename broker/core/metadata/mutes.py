@@ -6,6 +6,7 @@ Expiry needs no log entry: readers skip expired mutes, and the next change remov
 from broker.core.shard.contract import Context, Refusal
 from broker.errors import Code
 from broker.wire.base import convert_struct
+from broker.wire.lasting_limits import LastingLimit
 from broker.wire.mutes import MUTES_MAX, MUTES_PER_VHOST_MAX, Mute, MuteSet
 
 
@@ -33,8 +34,8 @@ class Mutes:
             return None
         in_vhost = sum(each.vhost == target.vhost for each in others)
         if in_vhost >= MUTES_PER_VHOST_MAX or len(others) >= MUTES_MAX:
-            limit = f"{MUTES_PER_VHOST_MAX} mutes per virtual host and {MUTES_MAX:,} in total"
-            return Refusal(Code.RESOURCE_EXHAUSTED, f"the limit is {limit}; unmute a warning first")
+            text = LastingLimit.MUTES.format(MUTES_PER_VHOST_MAX, f"{MUTES_MAX:,}")
+            return Refusal(Code.RESOURCE_EXHAUSTED, text)
         mute = convert_struct(Mute, target, until_ms=now_ms + command.duration_ms, by=command.by)
         self.records = [*others, mute]
         return mute.until_ms, mute.by

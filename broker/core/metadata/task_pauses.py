@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from broker.core.shard.contract import Refusal
 from broker.errors import Code
+from broker.wire.lasting_limits import LastingLimit
 from broker.wire.set_aside import PAUSES_MAX, PAUSES_PER_VHOST_MAX, PausedTask, TaskPause, TaskRule
 
 
@@ -52,10 +53,7 @@ class TaskPauses:
             if len(records) >= most:
                 resumed = [each for each in records if each.rate is not None]
                 if not resumed:
-                    text = (
-                        f"{most} task names are paused, which is the limit; pause a queue instead"
-                    )
-                    return Refusal(Code.RESOURCE_EXHAUSTED, text)
+                    return Refusal(Code.RESOURCE_EXHAUSTED, LastingLimit.PAUSES.format(most))
                 self._remove(min(resumed, key=lambda each: each.since_ms))
                 break
         return None

@@ -41,6 +41,7 @@ from broker.wire.access import ALL_VHOSTS
 from broker.wire.arguments import ALREADY_EXISTS, EXCHANGE_TYPE, AppliedArguments
 from broker.wire.base import convert_struct, equivalent
 from broker.wire.key_limits import extract_limits
+from broker.wire.lasting_limits import LastingLimit
 from broker.wire.set_aside import EVERY_TASK, PausedTask
 from broker.wire.settings import NAME_SHOWN, settings_of
 
@@ -210,7 +211,7 @@ class Topology:
             return refusal
         count = sum(each.declared for each in self._vhosts.values())
         if count >= self._context.limits.exchanges_max:
-            return _exhausted("exchanges", self._context.limits.exchanges_max)
+            return _exhausted(LastingLimit.EXCHANGES, self._context.limits.exchanges_max)
         self._add_exchange(
             convert_struct(ExchangeRecord, command, vhost=vhost, arguments=arguments or None)
         )
@@ -252,7 +253,7 @@ class Topology:
         if isinstance(settings, str):
             return Refusal(Code.PRECONDITION_FAILED, f"queue '{name}': {settings}")
         if len(self._queues) >= self._context.limits.queues_max:
-            return _exhausted("queues", self._context.limits.queues_max)
+            return _exhausted(LastingLimit.QUEUES, self._context.limits.queues_max)
         flags = int(command.flags & _FLAGS)
         exclusive = bool(flags & c.QueueFlag.EXCLUSIVE)
         record = QueueRecord(
@@ -352,7 +353,7 @@ class Topology:
             text = f"binding to exchange '{source.record.name}': {fault}"
             return Refusal(Code.PRECONDITION_FAILED, text)
         if self._binding_count >= self._context.limits.bindings_max:
-            return _exhausted("bindings", self._context.limits.bindings_max)
+            return _exhausted(LastingLimit.BINDINGS, self._context.limits.bindings_max)
         if self._vhost(vhost).bind(source.record.name, target, key, arguments):
             self._binding_count += 1
             self.version += 1
@@ -387,7 +388,7 @@ class Topology:
             return None
         count = sum(len(each.policies) for each in self._vhosts.values())
         if there is None and count >= self._context.limits.policies_max:
-            return _exhausted("policies", self._context.limits.policies_max)
+            return _exhausted(LastingLimit.POLICIES, self._context.limits.policies_max)
         self._vhost(vhost).put_policy(record)
         if command.has_limits:
             self.enable_limits()
@@ -686,6 +687,5 @@ def _no_exchange(vhost: str, name: str) -> Refusal:
     return Refusal(Code.NOT_FOUND, f"there is no exchange '{name}' in virtual host '{vhost}'")
 
 
-def _exhausted(what: str, limit: int) -> Refusal:
-    text = f"the cluster has reached its limit of {limit} {what} ({what}_max)"
-    return Refusal(Code.RESOURCE_EXHAUSTED, text)
+def _exhausted(limit: LastingLimit, most: int) -> Refusal:
+    return Refusal(Code.RESOURCE_EXHAUSTED, limit.format(most))

@@ -14,6 +14,7 @@ from broker.core.metadata.logouts import Logouts
 from broker.core.shard.contract import Context, Refusal
 from broker.errors import Code
 from broker.wire import access as wire
+from broker.wire.lasting_limits import LastingLimit
 
 USERS_MAX: Final = 1000
 """Maximum number of users. Never change it: all replicas must agree."""
@@ -74,9 +75,7 @@ class Access:
         if not command.new and user is None:
             return _no_user(name)
         if user is None and len(self._users) >= USERS_MAX:
-            return Refusal(
-                Code.RESOURCE_EXHAUSTED, f"the cluster has reached its limit of {USERS_MAX} users"
-            )
+            return Refusal(Code.RESOURCE_EXHAUSTED, LastingLimit.USERS.format(USERS_MAX))
         grants = {**(user.grants if user is not None else {}), **(command.grants or {})}
         grants = {
             vhost: _capped_role(vhost, role) for vhost, role in sorted(grants.items()) if role > 0

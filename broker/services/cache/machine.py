@@ -35,6 +35,7 @@ from broker.services.cache.owners import JoinedSession, JoinedSessionState, KeyO
 from broker.wire import commands as c
 from broker.wire.base import Command
 from broker.wire.cache import OwnedChange, Written
+from broker.wire.lasting_limits import LastingLimit
 from broker.wire.pressure import CACHE
 
 NUMBER_MAX: Final = (1 << 63) - 1
@@ -320,11 +321,7 @@ class CacheMachine(Machine):
         """Return a rejection if a write would add a key to a full shard, otherwise None."""
         if before is not None or len(self._table) < self._context.limits.cache_keys_per_shard_max:
             return None
-        text = (
-            f"the shard has reached its limit of {len(self._table)} cached keys "
-            "(cache_keys_per_shard_max): set a TTL on cached values, or delete some"
-        )
-        return Refusal(Code.RESOURCE_EXHAUSTED, text)
+        return Refusal(Code.RESOURCE_EXHAUSTED, LastingLimit.CACHED_KEYS.format(len(self._table)))
 
     # --- checkpoints ----------------------------------------------------------------------
 
