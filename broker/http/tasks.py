@@ -14,10 +14,12 @@ from broker.actions.progress import report_search_progress
 from broker.actions.tasks.new_task import NewTask, build_task_message
 from broker.actions.tasks.retry import Again, retry_task
 from broker.actions.tasks.show import TaskView, lookup_task, view_of
+from broker.client.session.checks import check_key
 from broker.http.client_pool import UserClient
 from broker.http.new_messages import publish_mandatory
 from broker.task_model.in_flight import Report
 from broker.wire.retry_effects import RetryEffects
+from broker.wire.task_ends import RESULT_KEY
 
 LOOKUPS_MAX: Final = 4
 """Maximum number of concurrent message and result lookups. Further requests wait."""
@@ -39,6 +41,7 @@ async def send(client: UserClient, body: NewTask) -> SentTask:
 
     By the time the response is received, the task is on disk on a majority of nodes.
     """
+    check_key("task_id", RESULT_KEY + body.task_id)
     task_id, content, options = build_task_message(body, "http")
     await publish_mandatory(client, content, "", body.queue, body.priority, options)
     return SentTask(task_id)

@@ -13,6 +13,7 @@ from broker.actions.fields import Name, Priority, Seconds
 from broker.actions.shell_words import command_line
 from broker.actions.tasks.show import TaskResult
 from broker.client import Content
+from broker.client.session.checks import TASK_ID_BYTES_MAX
 from broker.core.metadata.topics import matches, words_of
 from broker.errors import Code, ConfigError, Refused
 from broker.protocol import task_key
@@ -34,7 +35,7 @@ ENDED: Final = ("SUCCESS", "FAILURE", "REVOKED", "REJECTED", "IGNORED")
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
-TaskId = Annotated[str, Meta(max_length=255)]
+TaskId = Annotated[str, Meta(max_length=TASK_ID_BYTES_MAX)]
 
 
 class NewTask(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -10,7 +10,6 @@ from broker.actions.tasks.stages.views import WorkflowStages
 from broker.actions.tasks.timeline.views import Story
 from broker.errors import ConfigError
 from broker.wire.access import Role
-from broker.wire.task_ends import NAME_MAX
 lazy from broker.actions.tasks.stages.as_text import stages_text
 lazy from broker.actions.tasks.stages.reader import WorkflowReader
 lazy from broker.actions.tasks.timeline.builder import TimelineBuilder
@@ -76,8 +75,8 @@ class ShowStages(ReadAction):
 
 def _checked_id(id: str) -> str:
     id = id.strip()
-    if not 0 < len(id) <= NAME_MAX or not id.isprintable():
-        raise ConfigError(f"the ID must have 1 to {NAME_MAX} printable characters")
+    if not id or not id.isprintable():
+        raise ConfigError("the ID must be a non-empty string of printable characters")
     return id
 
 

@@ -6,14 +6,23 @@ import uuid
 from base64 import b64encode
 from collections.abc import Callable
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
 import pytest
 
 from broker.client import Client, Content, TaskFilter
 from broker.client.schedule_store import REQUESTED_RUNS_MAX
-from broker.errors import RaftMQError
+from broker.core.metadata.users import USERS_MAX, Access
+from broker.core.shard.contract import Context
+from broker.core.shard.limits import Limits
+from broker.errors import RaftMQError, refusal
+from broker.http.responses import exception_response
+from broker.protocol import headers_of
+from broker.task_model.headers import build_run_record
+from broker.wire.access import UserPut
 from broker.wire.mutes import MUTES_PER_VHOST_MAX
 from broker.wire.set_aside import PAUSES_PER_VHOST_MAX
+from broker.wire.task_ends import EndState, encode_end
 from tests.broker.cli.runner import run  # noqa: F401
 from tests.end_to_end.http_calls import call, done
 from tests.support.cluster import Cluster, eventually
@@ -114,6 +123,14 @@ SIZES = {
         255,
         Limit(
             None, "task send {} --queue q", lambda x: ("POST", "/tasks", {"task": x, "queue": "q"})
+        ),
+    ),
+    "task ID": (
+        495,
+        Limit(
+            lambda c, x: c.results.put(f"celery-task-meta-{x}", b"{}"),
+            None,
+            lambda x: ("POST", "/tasks", {"task": "t", "queue": "q", "task_id": x}),
         ),
     ),
     "search text": (
@@ -260,10 +277,39 @@ def test_fixed_limit_is_not_retryable(cluster, most, path, body):
         assert call(node, "POST", path, {**bodies[-1], "dry_run": True}) == (status, answer)
 
 
-def test_full_queue_is_retryable(cluster):
-    arguments = {"x-max-length": 0, "x-overflow": "reject-publish"}
-    done(cluster.nodes[0], "PUT", "/queues/%2F/full", {"arguments": arguments})
-    assert call(cluster.nodes[0], "POST", "/queues/%2F/full/publish", {"body": "x"})[0] == 503
+def test_full_cache_is_not_retryable(cluster):
+    node, name = cluster.nodes[0], "cache_keys_per_shard_max"
+    default = done(node, "GET", "/cluster/limits")[name]
+    done(node, "POST", "/cluster/limits", {name: 1})
+    paths = (f"/caches/%2F/full/values/{number}" for number in range(10_000))
+    answers = (call(node, "PUT", path, {"value": 1}) for path in paths)
+    status, answer = next(each for each in answers if each[0] != 200)
+    done(node, "POST", "/cluster/limits", {name: default})
+    assert status == 409 and name in answer["error"]
+
+
+def test_full_schedule_is_not_retryable(tmp_path):
+    with Cluster(tmp_path, nodes=1, settings={"RAFTMQ_BODY_BYTES_MAX": "4096"}) as cluster:
+        cluster.wait_settled()
+        entry = {"task": "t", "every": "1h", "app": "shop", "args": ["x" * 2500]}
+        answers = (call(cluster.nodes[0], "PUT", f"/schedule/%2F/{n}", entry) for n in range(1000))
+        status, answer = next(each for each in answers if each[0] != 200)
+    assert status == 409 and "4096" in answer["error"]
+
+
+def test_user_limit_is_not_retryable():
+    users = Access(Context(0, 1, lambda *_: 0, Limits()))
+    for number in range(USERS_MAX + 1):
+        rejection = users.put(UserPut(0, 0, 0, str(number), None, 0, {}, True))
+        assert (rejection is None) == (number < USERS_MAX)
+    assert exception_response(refusal(rejection.code, rejection.text)).status == 409
+
+
+@pytest.mark.parametrize("name", ["full", "unmute a warning first, limit of 1 users"])
+def test_full_queue_is_retryable(cluster, name):
+    node, path = cluster.nodes[0], f"/queues/%2F/{quote(name)}"
+    done(node, "PUT", path, {"arguments": {"x-max-length": 0, "x-overflow": "reject-publish"}})
+    assert call(node, "POST", f"{path}/publish", {"body": "x"})[0] == 503
 
 
 @pytest.mark.parametrize("verb", ["revoke", "dismiss"])
@@ -309,6 +355,42 @@ def test_oversized_request_is_told_its_limit(cluster, path, body, limit):
 def test_error_names_the_parameter_of_the_command(cluster, run, command, start):  # noqa: F811
     words = command.replace("{}", "x" * 5000).split()
     assert run(*words, "--url", cluster.url).err.startswith(f"raftmq: {start}")
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "message"),
+    [
+        ("/tasks", {"task": "t" * 256}, "task is too long; the limit is 255 characters"),
+        ("/tasks", {"task": ""}, "task is empty"),
+        ("/tasks", {"task": "t", "task_id": "é" * 248}, "task ID has 496 bytes; the limit is 495"),
+        ("/queues/%2F/q/delete", {"ids": [1] * 1001}, "ids is too long; the limit is 1,000 items"),
+    ],
+)
+def test_http_error_states_a_length_limit_in_words(cluster, path, body, message):
+    status, answer = call(cluster.nodes[0], "POST", path, body)
+    assert status == 400 and message in answer["error"]
+
+
+def test_longest_task_id_has_a_timeline(cluster, run):  # noqa: F811
+    node, id = cluster.nodes[0], "i" * 495
+
+    def assert_shown(state):
+        story = done(node, "GET", f"/tasks/{id}/story")
+        assert (story["id"], story["task"]["state"]) == (id, state)
+        assert done(node, "GET", f"/tasks/{id}/stages")["stages"] == []  # it is in no workflow
+        assert run("task", "show", id, "--timeline", "--url", cluster.url).code == 0
+
+    done(node, "PUT", "/queues/%2F/long", {})
+    done(node, "POST", "/tasks", {"task": "t", "queue": "long", "task_id": id})
+    assert_shown("waiting")
+    with Client(cluster.url) as client:
+        client.channel().consume("long")
+        taken = client.next_event(10)
+        record = build_run_record(headers_of(taken.message.payload), EndState.FAILURE, 1)
+        taken.end = encode_end(record)
+        taken.ack()
+        eventually(lambda: list(client.tasks.runs(TaskFilter(task_id=id))), 10, "the run")
+    assert_shown("failure")
 
 
 @pytest.mark.parametrize("flags", [("--dry-run",), ()])

@@ -233,7 +233,7 @@ def test_suggested_retry_command_selects_only_its_failure_cause(
         ("POST", "/tasks/pause", {"name": "a" * 256}, "the limit is 255"),
         ("POST", "/tasks/resume", {"name": "a" * 256}, "the limit is 255"),
         ("POST", "/tasks/discard", {"name": "a" * 20_000}, "name has 20,000 characters"),
-        ("POST", "/history/erase", {"text": "a" * 4097}, "length <= 500"),
+        ("POST", "/history/erase", {"text": "a" * 4097}, "the limit is 500"),
         ("GET", "/task-counts?task=" + "a" * 4097, None, "task has 4,097 characters"),
     ],
     ids=range(6),

@@ -42,7 +42,13 @@ from broker.task_model.chord_keys import CHORD_KEY
 from broker.task_model.headers import string_in
 from broker.wire.live_tasks import LiveTask
 from broker.wire.queues import MessageView
-from broker.wire.task_ends import FOLLOWERS_MAX, RETRIABLE, is_derived_id, is_failed_body
+from broker.wire.task_ends import (
+    FOLLOWERS_MAX,
+    RETRIABLE,
+    is_derived_id,
+    is_failed_body,
+    sanitize_name,
+)
 from broker.wire.tasks import TaskFilter
 
 RUNS_MAX: Final = 50_000
@@ -94,7 +100,7 @@ class WorkflowReader:
         self._read_history()
         self._past.note_deleted_runs(self._start_ms())
         with closing(self._build_graph(self._chord_sizes(), is_changing=is_changing)) as graph:
-            found = lay_out(graph, self._id, self._limits.gaps)
+            found = lay_out(graph, sanitize_name(self._id), self._limits.gaps)
         if len(self._roots) > ROOTS_MAX and self._groups:
             note = "Tasks that the first group's members sent with `delay` may not be included"
             note += ", unless they have failed."

@@ -60,7 +60,7 @@ from broker.client.tasks.retry import read_retry_note
 from broker.client.tasks.retry_message import retry_id
 from broker.errors import NotFound
 from broker.wire.status import timestamp_text
-from broker.wire.task_ends import Follower
+from broker.wire.task_ends import Follower, sanitize_name
 from broker.wire.tasks import TaskFilter
 
 RUNS_MAX: Final = 100
@@ -80,7 +80,8 @@ class TimelineBuilder:
         self, client: Client, id: str, limit: int, past: HistoryReader | None = None
     ) -> None:
         """Prepare a timeline with at most `limit` tasks in each list, in the budget of `past`."""
-        self._client, self._id, self._limit = client, id, limit
+        self._client, self._full_id, self._limit = client, id, limit
+        self._id = sanitize_name(id)  # as traces have it
         self._past = past or HistoryReader(client, SearchBudget())
         self._limits = self._past.limits
         self._now = QueueReader(client, self._limits)
@@ -92,7 +93,7 @@ class TimelineBuilder:
         leads = self._past.runs(TaskFilter(leads_to=self._id), LEADS_MAX).traces
         if was_sent(runs):
             return self._for_task(runs, leads)
-        stored = runs[-1:] or self._past.results([self._id])
+        stored = runs[-1:] or self._past.results([self._full_id])
         # A task that called `replace` finishes as ignored, and the replacement has other IDs.
         if not stored and (not leads or leads[0].line.state == views.IGNORED):
             leads = self._leads_in_queues() + leads
@@ -116,25 +117,25 @@ class TimelineBuilder:
             NotFound: The ID is unknown.
         """
         found = (
-            self._now.find([self._id])
+            self._now.find([self._full_id])
             or self._past.runs(TaskFilter(root_id=self._id), 1).traces
             or self._past.runs(TaskFilter(leads_to=self._id), 1).traces
             or self._past.runs(TaskFilter(parent_id=self._id), 1).traces
             or self._leads_in_queues()
         )
-        if not found and not self._past.results([self._id]):
+        if not found and not self._past.results([self._full_id]):
             self._past.note_deleted_runs(0)
             raise NotFound(self._not_found_message())
         return found
 
     def _timeline(self, sentence: str, **parts: object) -> Story:
-        story = replace(Story(id=self._id, sentence=sentence, now_ms=self._now_ms), **parts)
+        story = replace(Story(id=self._full_id, sentence=sentence, now_ms=self._now_ms), **parts)
         self._past.note_deleted_runs(_start_of(story))
         return replace(story, gaps=self._limits.gaps)
 
     def _not_found_message(self) -> str:
         vhost, oldest_ms = self._client.address.vhost, self._past.oldest_ms
-        said = [f"no task or group in virtual host '{vhost}' has the ID '{self._id}'."]
+        said = [f"no task or group in virtual host '{vhost}' has the ID '{self._full_id}'."]
         if self._past.is_kept and oldest_ms is not None:
             said.append(f"The history starts at {timestamp_text(oldest_ms)}.")
         return " ".join(said + self._limits.gaps)
@@ -147,7 +148,7 @@ class TimelineBuilder:
 
     def _runs(self) -> list[Trace]:
         """Return the task's runs and messages, oldest first."""
-        messages = self._now.find([self._id])
+        messages = self._now.find([self._full_id])
         runs = self._past.runs(TaskFilter(task_id=self._id), RUNS_MAX, tracebacks=True).traces
         if len(runs) == RUNS_MAX:
             self._limits.note_gap(f"Only the last {RUNS_MAX} runs of the task are shown.")
@@ -155,7 +156,7 @@ class TimelineBuilder:
         return in_order(runs + going)
 
     def _for_task(self, runs: list[Trace], leads: list[Trace]) -> Story:
-        task = current_line(runs, self._past.results([self._id]))
+        task = current_line(runs, self._past.results([self._full_id]))
         own = current_line(runs, [])
         if task.state == "success" != own.state and read_retry_note(self._client, retry_id(own)):
             task = own  # the stored result is a copy of its retry's
@@ -236,7 +237,7 @@ class TimelineBuilder:
         traces = [
             self._now.trace(message)
             for message in self._now.search(Window(since_ms, until_ms), 0, unread)
-            if message.headers.get("parent_id") == self._id
+            if message.headers.get("parent_id") == self._full_id
         ]
         wanted = TaskFilter(parent_id=self._id, since_ms=max(0, since_ms))
         ended = self._past.runs(wanted, CHILDREN_MAX).traces
@@ -264,7 +265,7 @@ class TimelineBuilder:
         is_some_cut = False
         for message in self._now.search(Window(), PREVIEW, unread):
             group_id = message.headers.get("group")
-            if group_id != self._id and self._id not in message.body:
+            if group_id != self._id and self._full_id not in message.body:
                 if message.headers.get("compression"):
                     self._limits.note_gap("Compressed messages were not searched.")
                     continue
@@ -287,7 +288,7 @@ class TimelineBuilder:
         """Return `trace` if its task is in the requested group or precedes the requested task."""
         if trace.line.group_id == self._id or any(self._id in f.ids for f in trace.followers):
             return trace
-        if len(self._id) >= 32 and self._id in body and not body.startswith("["):
+        if len(self._id) >= 32 and self._full_id in body and not body.startswith("["):
             # The body may be a pickle, which nodes never load. A substring match is enough, because
             # an ID this long cannot appear by coincidence.
             self._limits.note_gap(

@@ -24,7 +24,7 @@ from broker.client.tasks.retry import SENT_KEY, Note
 from broker.client.tasks.retry_message import decode_kept_message, retry_id
 from broker.errors import PreconditionFailed
 from broker.task_model.links import UNKNOWN_LINKS, Links, read_links
-from broker.wire.task_ends import RESULT_KEY, RETRIABLE
+from broker.wire.task_ends import RESULT_KEY, RETRIABLE, sanitize_name
 from broker.wire.tasks import GoneWorker, TaskFilter
 
 SEARCH_S: Final = 1.5
@@ -123,7 +123,7 @@ class HistoryReader:
         valid = (id for id in task_ids[:RESULTS_MAX] if is_valid_result_key(RESULT_KEY + id))
         for ids in chunked(valid, RESULTS_PER_REQUEST):
             values = self._client.results.get_many(RESULT_KEY + id for id in ids)
-            found += filter(None, map(trace_of_result, ids, values))
+            found += filter(None, map(trace_of_result, map(sanitize_name, ids), values))
             if time.monotonic() >= ends:
                 break
         return found
