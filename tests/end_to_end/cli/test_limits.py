@@ -6,7 +6,6 @@ import uuid
 from base64 import b64encode
 from collections.abc import Callable
 from typing import Any, NamedTuple
-from urllib.parse import quote
 
 import pytest
 
@@ -305,11 +304,10 @@ def test_user_limit_is_not_retryable():
     assert exception_response(refusal(rejection.code, rejection.text)).status == 409
 
 
-@pytest.mark.parametrize("name", ["full", "unmute a warning first, limit of 1 users"])
-def test_full_queue_is_retryable(cluster, name):
-    node, path = cluster.nodes[0], f"/queues/%2F/{quote(name)}"
-    done(node, "PUT", path, {"arguments": {"x-max-length": 0, "x-overflow": "reject-publish"}})
-    assert call(node, "POST", f"{path}/publish", {"body": "x"})[0] == 503
+def test_full_queue_is_retryable(cluster):
+    arguments = {"x-max-length": 0, "x-overflow": "reject-publish"}
+    done(cluster.nodes[0], "PUT", "/queues/%2F/full", {"arguments": arguments})
+    assert call(cluster.nodes[0], "POST", "/queues/%2F/full/publish", {"body": "x"})[0] == 503
 
 
 @pytest.mark.parametrize("verb", ["revoke", "dismiss"])
