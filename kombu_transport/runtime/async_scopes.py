@@ -14,11 +14,12 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextvars import ContextVar
 from functools import cached_property, partial, wraps
 from importlib import import_module
+from threading import Thread
 from types import FrameType
 from typing import Any, Final, Protocol
 
 from kombu_transport.runtime.async_children import Children
-from kombu_transport.runtime.async_threads import BorrowingExecutor
+from kombu_transport.runtime.async_threads import BorrowingExecutor, start_without_waiting
 from kombu_transport.runtime.thread_parents import with_parent
 
 SHARED_THREADS_MAX: Final = 64
@@ -171,7 +172,8 @@ def _listing_own_tasks(all_tasks: Callable[..., set[Any]]) -> Callable[..., set[
 def _divide_anyio() -> None:
     """AnyIO has threads of its own, and one limit on them per loop. A task may import it later."""
     try:
-        backend = import_module("anyio._backends._asyncio").AsyncIOBackend
+        module = import_module("anyio._backends._asyncio")
+        backend, worker_thread = module.AsyncIOBackend, module.WorkerThread
         shared_limiter = backend.current_default_thread_limiter
         run_in_thread = backend.run_sync_in_worker_thread
     except ImportError, AttributeError:
@@ -190,5 +192,9 @@ def _divide_anyio() -> None:
             func, args = scope.wrap_call(partial(func, *args)), ()
         return run_in_thread(func, args, *others, **options)
 
+    def start(thread: Thread) -> None:
+        (Thread.start if _running_scope() is None else start_without_waiting)(thread)
+
+    worker_thread.start = start
     backend.current_default_thread_limiter = staticmethod(own_limiter)
     backend.run_sync_in_worker_thread = staticmethod(run_as_task)

@@ -14,7 +14,8 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
-from broker.system.native_threads import after_fork, start_thread
+from broker.system.background import daemon_thread
+from broker.system.native_threads import after_fork
 from kombu_transport.runtime.thread_parents import forget_parent
 from kombu_transport.runtime.thread_state import renewed_connections
 
@@ -30,12 +31,21 @@ _idle: Final[list[_Inbox]] = []
 after_fork(_idle.clear)
 
 
+def start_without_waiting(thread: threading.Thread) -> None:
+    """Start a thread from the loop, which would otherwise wait until that thread has had the GIL.
+
+    While any thread computes, that takes several switch intervals, or seconds for a whole burst.
+    """
+    vars(thread)["_started"].wait = lambda: True
+    threading.Thread.start(thread)
+
+
 def _borrow_thread(job: Callable[[], None]) -> None:
     try:
         inbox = _idle.pop()
     except IndexError:
         inbox = SimpleQueue()
-        start_thread(partial(_run_jobs, inbox), "raftmq-async-calls")
+        start_without_waiting(daemon_thread(partial(_run_jobs, inbox), "raftmq-async-calls"))
     inbox.put(job)
 
 

@@ -71,6 +71,32 @@ def test_blocking_calls_of_many_tasks_run_concurrently_with_their_requests(task,
     assert ids == [str(number) for number in range(100)]
 
 
+@pytest.mark.parametrize("library", ["asyncio", "anyio"])
+def test_loop_does_not_wait_for_a_new_thread(task, monkeypatch, library):
+    module, has_continued, waits = pytest.importorskip(library), threading.Event(), []
+    to_thread = module.to_thread.run_sync if library == "anyio" else module.to_thread
+    bootstrap = threading.Thread._bootstrap_inner
+
+    def start_late(thread):
+        waits.append(has_continued.wait(WAIT_S))
+        bootstrap(thread)
+
+    @task
+    async def block():
+        monkeypatch.setattr(threading.Thread, "_bootstrap_inner", start_late)
+        call = asyncio.create_task(to_thread(int))
+        await asyncio.sleep(0.05)
+        has_continued.set()
+        return await call
+
+    monkeypatch.setattr(async_threads, "_idle", [])
+    if library == "anyio":
+        backend = pytest.importorskip("anyio._backends._asyncio")
+        monkeypatch.setattr(backend._threadpool, "idle_workers", {})
+    assert block() == 0
+    assert set(waits) == {True}
+
+
 def test_threads_of_a_task_are_limited_and_its_lookups_do_not_wait_for_them(task):
     threads, has_resolved = set(), threading.Event()
 
