@@ -22,9 +22,9 @@ REQUESTS = 3  #: per generation mode and operation
 THERE = {"vhost": "/", "name": "orders", "cache": "prices", "key": "tea"}
 """Path parameters that name existing objects, so that not every request gets a 404."""
 
-OTHERS = ("/cluster/", "/security")
-"""Read-only paths for this test. Adding a node would make the cluster contact a generated address,
-and enabling security would require logins.
+OTHERS = ("/cluster/", "/security", "/webhooks")
+"""Read-only paths for this test. Adding a node or a webhook would make the cluster contact a
+generated address, and enabling security would require logins.
 """
 
 
@@ -44,9 +44,14 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Any:
 
 def answered(case: Any, checks: Any) -> None:
     if isinstance(case.body, dict) and isinstance(case.body.get("wait"), float | int):
-        case.body["wait"] = 0
+        if case.body["wait"] > 0:  # which may have been the request's only invalid value
+            checks = [*checks, schemathesis.checks.negative_data_rejection]
+        case.body["wait"] = min(case.body["wait"], 0)
     if "NoFields" in str(case.operation.definition.raw.get("requestBody")):
         # These routes also accept `null` or no body, which the schema does not express.
+        checks = [*checks, schemathesis.checks.negative_data_rejection]
+    if isinstance(case.body, dict) and len(case.body) > 1 and "" in case.body.values():
+        # A request with every field may leave filters empty, as generated clients do.
         checks = [*checks, schemathesis.checks.negative_data_rejection]
     response = case.call(timeout=60)
     if len(response.request.url) < 8000:  # longer ones do not reach the application
