@@ -192,7 +192,7 @@ def _divide_anyio() -> None:
             func, args = scope.wrap_call(partial(func, *args)), ()
         return run_in_thread(func, args, *others, **options)
 
-    def start(thread: Thread) -> None:
+    def start(thread: Thread, /) -> None:
         (Thread.start if _running_scope() is None else start_without_waiting)(thread)
 
     worker_thread.start = start

@@ -31,7 +31,7 @@ _idle: Final[list[_Inbox]] = []
 after_fork(_idle.clear)
 
 
-def start_without_waiting(thread: threading.Thread) -> None:
+def start_without_waiting(thread: threading.Thread, /) -> None:
     """Start a thread from the loop, which would otherwise wait until that thread has had the GIL.
 
     While any thread computes, that takes several switch intervals, or seconds for a whole burst.
