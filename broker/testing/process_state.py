@@ -6,6 +6,7 @@ fixtures, such as `monkeypatch` and `caplog`, that have ended earlier.
 
 import logging
 import os
+import signal
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -68,8 +69,23 @@ def undoing_start(app: Any, undo: ExitStack, *, sets_level: bool) -> Iterator[No
         with _undoing_logging(undo, sets_level=sets_level), _keeping_warnings():
             return setup(*args, **options)
 
-    with undoing_environment(undo), mock.patch.object(app.log, "setup", set_up_logging):
+    with (
+        undoing_environment(undo),
+        _undoing_signals(undo),
+        mock.patch.object(app.log, "setup", set_up_logging),
+    ):
         yield
+
+
+@contextmanager
+def _undoing_signals(undo: ExitStack) -> Iterator[None]:
+    before = {number: signal.getsignal(number) for number in signal.valid_signals()}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            if signal.getsignal(number) is not handler:
+                undo.callback(signal.signal, number, handler)
 
 
 @contextmanager

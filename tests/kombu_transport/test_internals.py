@@ -31,6 +31,11 @@ PUBLIC = {
     *("_meta", "_default_manager"),
 }
 """Documented names of Python and Django."""
+PYTHON = {
+    *("_asyncio_awaited_by", "_callbacks", "_get_running_loop", "_getframe"),
+    *("_adjust_thread_count", "_max_workers", "_shutdown", "_shutdown_lock"),
+}
+"""Private names of asyncio and its executors, on which the tests of async tasks depend."""
 TARGETS = [target for each in FEATURES for target in (*each.patches, *each.names, *each.unchecked)]
 LISTED = {re.split(r"[.:]", target)[-1] for target in TARGETS}
 
@@ -82,7 +87,7 @@ def test_every_patch_is_listed_once():
 
 def test_every_private_name_is_listed(source):
     every = (*source.values(), *parse("broker/client/**/*.py", "broker/errors.py").values())
-    known = {name for nodes in every for name in defined_names(nodes)} | PUBLIC | LISTED
+    known = {name for nodes in every for name in defined_names(nodes)} | PUBLIC | PYTHON | LISTED
     unlisted = {
         f"{path.name}: {name}"
         for path, nodes in source.items()
