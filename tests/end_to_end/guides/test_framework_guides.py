@@ -105,10 +105,10 @@ async def request():
 
 print(result.get(timeout=60), asyncio.run(request()).get(timeout=60))
 
-# The queue exists with other arguments, so the cluster rejects this row.
+# The queue is full, so the cluster rejects this row.
 from broker.client import Client
 with Client(app.conf.broker_url) as client:
-    client.declare_queue("mail", arguments={{"x-max-length": 1}})
+    client.declare_queue("mail", arguments={{"x-max-length": 0, "x-overflow": "reject-publish"}})
 with Session(engine) as session, session.begin(), outbox(session):
     ship.apply_async([17], queue="mail", task_id="rejected")
 select, delete = {statements!r}

@@ -381,7 +381,8 @@ def test_resent_chord_runs_body_again_if_part_finishes_before_size_is_set(
     app: Celery, worker: Worker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "lines"
-    again = chord([tasks.add.s(1, 1), tasks.add.s(2, 2)], tasks.note.si(str(path), "body"))
+    header = (tasks.add.s(n, n) for n in (1, 2))  # a list is sent only after its size is set
+    again = chord(header, tasks.note.si(str(path), "body"))
     key = app.backend.get_key_for_chord(again.freeze().parent.id)
     set_size = app.backend.set_chord_size
 
