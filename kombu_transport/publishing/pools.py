@@ -14,9 +14,9 @@ from functools import wraps
 from typing import Any, Final
 
 from kombu import Producer
-from kombu.exceptions import LimitExceeded
 
 from kombu_transport.publishing.retries import WAITS_FOR_QUEUES
+from kombu_transport.runtime.client import idle_connection
 from kombu_transport.runtime.which_broker import has_raftmq_transport
 
 
@@ -58,7 +58,7 @@ def acquiring_connection(acquire: Callable[..., Any], _: object) -> Callable[...
     @wraps(acquire)
     def acquire_connection(pool: Any, block: bool = False, *args: Any, **options: Any) -> Any:
         if block and _must_not_wait(pool):
-            return _idle_connection(pool) or pool.connection.clone()
+            return idle_connection(pool) or pool.connection.clone()
         return acquire(pool, block, *args, **options)
 
     return acquire_connection
@@ -113,16 +113,9 @@ def _must_not_wait(pool: Any) -> bool:
     )
 
 
-def _idle_connection(pool: Any) -> Any:
-    try:
-        return pool.acquire(block=False)
-    except LimitExceeded:
-        return None
-
-
 def _immediate_producer(pool: Any) -> Any:
     """Return a producer for a pool of connections without waiting."""
-    if (connection := _idle_connection(pool)) is None:
+    if (connection := idle_connection(pool)) is None:
         for lease, held in _held(pool).items():
             if lease.thread == threading.get_ident():  # Kombu's connections are not thread-safe
                 return _SharingProducer(held)

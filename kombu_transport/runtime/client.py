@@ -28,7 +28,7 @@ def borrow_client(app: Any) -> Iterator[Client]:
     Raises `ConfigError` if the broker is not RaftMQ, and a Kombu error if it is unreachable. Client
     errors raised inside the block are not translated.
     """
-    if (connection := _idle_connection(app)) is None:
+    if (connection := idle_connection(app.pool)) is None:
         yield link_of_app(app, "spare").client()
         return
     with connection:
@@ -42,13 +42,14 @@ def borrow_client(app: Any) -> Iterator[Client]:
 @contextmanager
 def borrow_producer(app: Any) -> Iterator[Any]:
     """Borrow a producer for any broker, on a temporary connection if the pool is exhausted."""
-    with _idle_connection(app) or app.connection_for_write() as connection:
+    with idle_connection(app.pool) or app.connection_for_write() as connection:
         yield app.amqp.Producer(connection, auto_declare=False)
 
 
-def _idle_connection(app: Any) -> Any:
+def idle_connection(pool: Any) -> Any:
+    """Acquire a connection from Kombu's pool, or return None if it is exhausted."""
     try:
-        return app.pool.acquire(block=False)
+        return pool.acquire(block=False)
     except LimitExceeded:
         return None
 

@@ -48,7 +48,7 @@ def postrun_precedes_result(patch: pytest.MonkeyPatch) -> None:
 @mutant(_tests("app/test_exhausted_pool", "task_state"))
 def request_waits_for_pool(patch: pytest.MonkeyPatch) -> None:
     """A request waits for a pooled connection that its own caller holds."""
-    edit(patch, client, "_idle_connection", "acquire(block=False)", "acquire(block=True)")
+    edit(patch, client, "idle_connection", "acquire(block=False)", "acquire(block=True)")
 
 
 @mutant(_tests("test_check_batches", "compares"))
