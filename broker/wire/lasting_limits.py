@@ -1,7 +1,7 @@
 """The rejections for limits that stay reached until an operator acts.
 
-They share their error code with backpressure, and a rejection is only a code and a text, so the
-code that rejects and the code that recognizes a rejection use the same template. Nodes of the
+They share their error code with backpressure, and a rejection is only a code and a message, so
+the code that rejects and the code that recognizes a rejection use the same template. Nodes of the
 previous release send these texts too, so a template must keep matching them.
 """
 

@@ -110,7 +110,7 @@ class _Round:
             self._events += self._log.read_new()
             return sum(isinstance(event, Run) for event in self._events) == slots
 
-        eventually(is_full, HANG_S, f"{slots} tasks to run at once")
+        eventually(is_full, HANG_S, f"{slots} tasks to run concurrently")
         (self._site.folder / GATE).unlink()
         self._faults.react(self._events)
 
