@@ -5,6 +5,7 @@ import pytest
 from kombu_transport.app import waiting_cache
 from kombu_transport.app.waiting_cache import WaitingCache
 from kombu_transport.check import application, batches
+from kombu_transport.publishing import pools
 from kombu_transport.results import receivers, unconfirmed
 from kombu_transport.runtime import client, scope_context
 from kombu_transport.worker import scoped_runs
@@ -48,7 +49,8 @@ def postrun_precedes_result(patch: pytest.MonkeyPatch) -> None:
 @mutant(_tests("app/test_exhausted_pool", "task_state"))
 def request_waits_for_pool(patch: pytest.MonkeyPatch) -> None:
     """A request waits for a pooled connection that its own caller holds."""
-    edit(patch, client, "idle_connection", "acquire(block=False)", "acquire(block=True)")
+    old, new = "acquire(block=False)", "acquire(block=True)"
+    edit_everywhere(patch, "idle_connection", old, new, client, pools)
 
 
 @mutant(_tests("test_check_batches", "compares"))
