@@ -128,7 +128,10 @@ def test_dropped_coroutine_releases_what_it_holds(body):
 @pytest.mark.parametrize(
     "rest", [lambda: asyncio.sleep(FOREVER_S), hang_in_cleanup, lambda: poll([]), None]
 )
-def test_stored_child_continues_to_serve_other_runs_but_a_local_one_ends(rest):
+def test_stored_child_continues_to_serve_other_runs_but_a_local_one_ends(monkeypatch, rest):
+    # The loop must end this run, so a pause of the process must not make the watchdog give up.
+    for name, seconds in {"CLEANUP_S": 1.0, "GIVE_UP_S": 2.0, "BLOCKED_S": FOREVER_S}.items():
+        monkeypatch.setattr(async_runs, name, seconds)
     stored, ended, requests = [], [], asyncio.Queue()
 
     async def serve():
