@@ -295,7 +295,8 @@ def test_run_ends_while_another_one_blocks_the_loop():
 
 
 def test_step_that_starts_to_block_just_before_its_run_ends_is_interrupted(monkeypatch):
-    monkeypatch.setattr(async_runs, "BLOCKED_S", 0.5)  # until after `GIVE_UP_S`
+    monkeypatch.setattr(async_runs, "GIVE_UP_S", 1.0)  # the step must start before this
+    monkeypatch.setattr(async_runs, "BLOCKED_S", 1.5)  # until after `GIVE_UP_S`
     never = threading.Event()
 
     async def body():
