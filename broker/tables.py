@@ -22,8 +22,8 @@ from typing import Any
 
 import msgspec
 
-from broker.task_model.short_names import shortest_endings
-from broker.wire.status import printable
+from broker.text.formatting import printable
+from broker.text.short_names import shortest_endings
 
 Cell = str | int | float | bool | None
 Columns = Mapping[str, Callable[[Any], Cell]]

@@ -21,7 +21,7 @@ from broker.client import Client, Delivery
 from broker.client.queues.consuming import ConsumerManager
 from broker.errors import RaftMQError
 from broker.protocol import UNENCODABLE, Content, DeleteResult, ProtocolError, encode_content
-from broker.task_model.links import link_summary
+from broker.tasks.model.links import link_summary
 from broker.wire.queues import PREVIEW_MAX, Ending
 from kombu_transport.envelope import envelope_options, envelope_priority
 from kombu_transport.errors import BrokerUnavailable, Unsendable

@@ -2,8 +2,8 @@
 
 import raftmq._require_broker  # noqa: F401
 from broker.client import *
+from broker.text.secret_arguments import SECRET_NAMES as SECRET_NAMES
 from broker.version import __version__ as __version__
-from broker.wire.secret_arguments import SECRET_NAMES as SECRET_NAMES
 lazy from broker.client.aio import AsyncElection as AsyncElection
 lazy from broker.client.aio import AsyncLeadership as AsyncLeadership
 lazy from broker.client.aio import AsyncLock as AsyncLock

@@ -11,9 +11,9 @@ from broker.actions.fields import InCommand
 from broker.errors import Code, NotFound, refusal
 from broker.services.cache.totals import CacheTotals, totals
 from broker.tables import table
+from broker.text.formatting import printable
 from broker.wire.access import Role
 from broker.wire.cache import CachedView, CacheView, deletion_error
-from broker.wire.status import printable
 lazy from broker.client import Client
 
 CACHE: Final = "/caches/{vhost}/{cache}"

@@ -4,8 +4,8 @@ from typing import Final
 
 from broker.services.cache.totals import CacheTotals
 from broker.tables import Cell, Columns, fields, format_item_table, format_listing
+from broker.text.formatting import count_text, duration_text, process_text
 from broker.wire.cache import CachedView, CacheParty, CacheWaiter
-from broker.wire.status import count_text, duration_text, process_text
 
 # A session whose lease is shown as "none" must renew the lease before it reads its cached copy, so
 # that session cannot delay a write.

@@ -9,11 +9,11 @@ from msgspec import Meta
 from broker.actions.action import Action, Plan, Report
 from broker.actions.fields import ONLY_HTTP
 from broker.actions.keys import KEYS, QueueName, key_text
-from broker.actions.progress import report_progress
 from broker.errors import ConfigError
+from broker.tasks.search_progress import report_progress
+from broker.text.formatting import count_text
 from broker.wire.access import Role
 from broker.wire.keys import PurgeCursor, key_error
-from broker.wire.status import count_text
 lazy from broker.client import Client
 lazy from broker.client.queues.removals import RemovalCheck, unfinalized_lines
 

@@ -12,18 +12,19 @@ from msgspec import Meta
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
 from broker.actions.keys import blocked_by_text
-from broker.actions.progress import report_search_progress
-from broker.actions.queues_as_text import partial_text
 from broker.actions.shared_searches import SharedSearches
 from broker.actions.tasks.history_as_text import HISTORY_DISABLED, seconds_text
 from broker.actions.tasks.run_filters import Since, Until, parse_period
-from broker.actions.times import check_time, now_ms
+from broker.actions.times import check_time
 from broker.errors import ConfigError, NotFound
+from broker.system.clock import now_ms
 from broker.tables import Columns, format_item_table
+from broker.tasks.gap_notes import partial_text
+from broker.tasks.search_progress import report_search_progress
+from broker.text.formatting import age_text, count_text, printable, timestamp_text
 from broker.wire.key_runs import KeyRuns
 from broker.wire.keys import KEYS_PER_QUEUE_MAX, TOP_KEYS, KeysView, KeyView, key_error
 from broker.wire.queues import OPERATOR_QUEUES
-from broker.wire.status import age_text, count_text, printable, timestamp_text
 lazy from broker.client import Client
 lazy from broker.client.queues.statuses import own_queues
 

@@ -10,10 +10,10 @@ from broker.actions.queues import QUEUE
 from broker.actions.shell_words import command_line
 from broker.errors import ConfigError
 from broker.tables import Columns, format_item_table, pairs
+from broker.text.formatting import age_text, printable, timestamp_text
 from broker.wire.access import Role
 from broker.wire.key_limits import RUNNING_MAX
 from broker.wire.keys import KEYS_LISTED_MAX, TOP_KEYS, WEIGHT_MAX, KeysView, KeyView
-from broker.wire.status import age_text, printable, timestamp_text
 lazy from broker.client import Client
 lazy from broker.client.session.durations import parse_duration
 

@@ -4,8 +4,8 @@ from typing import Final
 
 from broker.services.locks.graph import party_text
 from broker.tables import Cell, Columns, fields, format_listing
+from broker.text.formatting import age_text, timestamp_text
 from broker.wire.locks import LockHolder, LockView
-from broker.wire.status import age_text, timestamp_text
 
 LOCKS: Final[Columns] = {
     "DOMAIN": lambda lock: lock.domain or "-",

@@ -6,8 +6,8 @@ from typing import Final
 import msgspec
 
 from broker.tables import Cell, Columns, fields
+from broker.text.formatting import age_text, count_text, excerpt, printable, timestamp_text
 from broker.wire.queues import MessageView, Moment, state_label
-from broker.wire.status import age_text, count_text, excerpt, printable, timestamp_text
 
 MESSAGES: Final[Columns] = {
     "ID": lambda message: message.id,

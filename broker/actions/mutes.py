@@ -14,11 +14,12 @@ from broker.errors import ConfigError, NotFound
 from broker.health.hung_tasks import hung_by_name
 from broker.health.mutes import parse_target, subject_kind
 from broker.tables import Columns, format_item_table
+from broker.text.formatting import printable, timestamp_text
 from broker.wire import mutes as wire
 from broker.wire.access import ALL_VHOSTS, Role
 from broker.wire.base import convert_struct
 from broker.wire.mutes import Mute, MuteTarget
-from broker.wire.status import SessionStatus, printable, timestamp_text
+from broker.wire.status import SessionStatus
 lazy from broker.actions.tasks.schedule.reader import ScheduleReader
 lazy from broker.client import Client
 lazy from broker.client.queues.statuses import own_queues

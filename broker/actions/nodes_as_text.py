@@ -4,7 +4,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 from broker.tables import ranges_text, table
-from broker.wire.status import ClusterStatus, ShardMove, count_text, printable
+from broker.text.formatting import count_text, printable
+from broker.wire.status import ClusterStatus, ShardMove
 
 
 def describe(seen: ClusterStatus) -> str:

@@ -9,9 +9,10 @@ from broker.actions.policy_effects import PolicyEffects, list_policies, predict_
 from broker.core.metadata.policy_conflicts import PolicyConflict
 from broker.errors import NotFound
 from broker.tables import Columns, format_item_table, pairs
+from broker.text.formatting import printable
 from broker.wire.access import Role
 from broker.wire.base import convert_struct
-from broker.wire.status import PolicyStatus, printable
+from broker.wire.status import PolicyStatus
 lazy from broker.actions.rehearsal import Rehearsal, require_capacity
 lazy from broker.client import Client
 

@@ -8,7 +8,8 @@ import msgspec
 
 from broker.core.metadata.pattern import Pattern, PatternFault
 from broker.core.metadata.policy_conflicts import PolicyConflict, PolicyResolver, Resource
-from broker.wire.status import ExchangeStatus, PolicyStatus, QueueStatus, printable
+from broker.text.formatting import printable
+from broker.wire.status import ExchangeStatus, PolicyStatus, QueueStatus
 lazy from broker.client import Client
 
 ADVICE: Final = (

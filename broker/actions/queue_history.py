@@ -9,16 +9,17 @@ from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
 from broker.actions.queues import QUEUE
 from broker.actions.tasks.run_filters import parse_period
-from broker.actions.times import check_time, now_ms, parse_step_ms
+from broker.actions.times import check_time, parse_step_ms
 from broker.errors import ConfigError
+from broker.system.clock import now_ms
 from broker.tables import Columns, format_item_table
+from broker.text.formatting import age_text, excerpt, timestamp_text
 from broker.wire.queue_history import (
     QueueHistory,
     QueueStep,
     resolution_of,
     retention_ms,
 )
-from broker.wire.status import age_text, excerpt, timestamp_text
 lazy from broker.client import Client
 
 HOUR_MS: Final = 3_600_000

@@ -10,11 +10,12 @@ from broker.actions.fields import ONLY_HTTP
 from broker.actions.queues_as_text import queue_text
 from broker.actions.shell_words import command_line
 from broker.errors import ConfigError, NotFound, PreconditionFailed, RaftMQError, ResourceLocked
+from broker.text.formatting import count_text
 from broker.wire.access import Role
 from broker.wire.base import displayable_table, equivalent
 from broker.wire.rate_spellings import with_canonical_rates
 from broker.wire.settings import with_ignored_from, without_unlimited
-from broker.wire.status import QueueStatus, count_text
+from broker.wire.status import QueueStatus
 lazy from broker.client import Client
 lazy from broker.client.queues.statuses import own_queues, require_counts
 

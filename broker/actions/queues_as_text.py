@@ -4,9 +4,11 @@ import msgspec
 
 from broker.actions.shell_words import command_line
 from broker.tables import fields, kind_text
+from broker.tasks.gap_notes import partial_text
+from broker.text.formatting import age_text, count_text, printable
 from broker.wire.queues import FAILED_TASKS, LOST_OUTCOME, LOST_TASKS, OPERATOR_QUEUES
 from broker.wire.set_aside import WAIT_TEXTS
-from broker.wire.status import QueueStatus, age_text, count_text, printable
+from broker.wire.status import QueueStatus
 
 
 def queue_text(seen: QueueStatus) -> str:
@@ -42,16 +44,6 @@ def queue_text(seen: QueueStatus) -> str:
         if values:
             words[title] = msgspec.json.encode(values).decode()
     return "\n\n".join(["\n".join(fields(words.items())), *_hints(seen)])
-
-
-def partial_text(queues: list[QueueStatus]) -> str:
-    """Return a warning if the leader of any of the queues did not report, or ""."""
-    if not (count := sum(each.is_partial for each in queues)):
-        return ""
-    return (
-        f"The counts of {count_text(count, 'queue')} may be outdated or missing, "
-        "because a leader did not report. Run `raftmq doctor` to check the nodes."
-    )
 
 
 def _hints(seen: QueueStatus) -> list[str]:

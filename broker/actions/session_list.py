@@ -10,8 +10,8 @@ from broker.errors import AccessRefused
 from broker.wire.locks import LOCKS_MAX
 from broker.wire.status import SessionStatus
 lazy from broker.client import Client
-lazy from broker.client.queues.selection import Selection, pages
 lazy from broker.client.queues.statuses import own_queues
+lazy from broker.tasks.selection import Selection, pages
 
 PAGES_MAX: Final = 20
 """Maximum number of pages read from each queue and from the lock list. The rest is not counted."""

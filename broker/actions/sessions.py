@@ -5,9 +5,9 @@ from typing import Final
 from broker.actions.action import Action, DoneView, Plan, Report
 from broker.actions.session_list import list_session_usage
 from broker.errors import NotFound
+from broker.text.formatting import count_text, process_text
 from broker.wire import access as wire
 from broker.wire.access import Role
-from broker.wire.status import count_text, process_text
 lazy from broker.client import Client
 
 

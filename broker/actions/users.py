@@ -5,8 +5,8 @@ from typing import Final
 from broker.actions.action import Action, DoneView, Plan, ReadAction, Report
 from broker.errors import NotFound, PreconditionFailed
 from broker.tables import Cell, Columns, fields, format_item_table
+from broker.text.formatting import timestamp_text
 from broker.wire.access import ALL_VHOSTS, Role, UserView
-from broker.wire.status import timestamp_text
 lazy from broker.actions.rehearsal import read_allowance
 lazy from broker.client import Client
 lazy from broker.core.metadata.users import only_admin_text

@@ -9,9 +9,9 @@ from msgspec import Meta
 from broker.actions.action import Action, DoneView, Plan, ReadAction, Report
 from broker.errors import ConfigError, NotFound, RaftMQError, Unavailable
 from broker.tables import Columns, format_item_table
+from broker.text.formatting import timestamp_text
 from broker.wire import webhooks as wire
 from broker.wire.access import Role
-from broker.wire.status import timestamp_text
 from broker.wire.webhooks import WebhookView, masked_url, url_error, webhook_name
 lazy from broker.client import Client
 

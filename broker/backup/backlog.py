@@ -15,8 +15,8 @@ from broker.services.queues.machine import QueueMachine
 from broker.services.queues.pages import tally
 from broker.services.queues.queue import Queue
 from broker.tables import table
+from broker.text.formatting import count_text, timestamp_text
 from broker.wire.plans import TOPOLOGY
-from broker.wire.status import count_text, timestamp_text
 
 ROWS_MAX: Final = 20
 """Maximum number of queues, and of schedule entries, to list. The totals include the others."""

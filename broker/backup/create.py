@@ -37,9 +37,9 @@ from broker.core.cluster.backup import (
 )
 from broker.core.shard.shard import has_commands
 from broker.errors import Unavailable
+from broker.text.formatting import printable, timestamp_text
 from broker.wire.commands import Batch
 from broker.wire.plans import TOPOLOGY
-from broker.wire.status import printable, timestamp_text
 
 ROUNDS_MAX: Final = 50
 

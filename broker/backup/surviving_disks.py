@@ -25,9 +25,9 @@ from broker.errors import ConfigError
 from broker.server.recovery.messages import NodeReport, ReplicaReport
 from broker.server.recovery.reports import report_store
 from broker.server.services import MACHINES
+from broker.text.formatting import timestamp_text
 from broker.version import __version__
 from broker.wire.plans import TOPOLOGY
-from broker.wire.status import timestamp_text
 from raftlog.quorum import VoteResult, joint_vote
 from raftlog.randomness import SeededRandom
 from raftlog.store.store import LmdbStore

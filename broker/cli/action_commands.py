@@ -25,7 +25,6 @@ from broker.actions.action import (
 )
 from broker.actions.catalog import actions_of
 from broker.actions.fields import check_lengths, split_annotation
-from broker.actions.progress import progress_listener
 from broker.cli.commands.completion import exchange_names, node_names, queue_names
 from broker.cli.confirmation import confirm, dry_run_option, yes_option
 from broker.cli.connection import connected, json_option, print_result, url_option
@@ -35,6 +34,7 @@ from broker.cli.progress import ProgressLine
 from broker.cli.terminal import echo
 from broker.errors import AccessRefused
 from broker.escaping import escape_line
+from broker.tasks.search_progress import progress_listener
 lazy from broker.actions.rehearsal import require_role
 lazy from broker.cli.node_requests import request_any_node
 lazy from broker.client import Client

@@ -17,15 +17,15 @@ from broker.cli.connection import connected, options, per_second, seconds
 from broker.cli.progress import ProgressLine
 from broker.cli.terminal import echo
 from broker.escaping import escape_line
+from broker.tasks.repair.effect_views import SKIP_ERRBACKS
+from broker.text.formatting import count_text, printable
 from broker.wire.queues import LIMIT_MAX, LOST_TASKS, STATES
-from broker.wire.retry_effects import SKIP_ERRBACKS
-from broker.wire.status import count_text, printable
 lazy from broker.client import Client
-lazy from broker.client.queues import selection as sel
 lazy from broker.client.queues.removals import RemovalCheck, unfinalized_lines
-lazy from broker.client.queues.selection import Action, ActionResult, Selection, Target
 lazy from broker.client.session.checks import check_name
-lazy from broker.client.tasks.redrive_effects import ObservedAction, observe_change
+lazy from broker.tasks import selection as sel
+lazy from broker.tasks.repair.redrive_effects import ObservedAction, observe_change
+lazy from broker.tasks.selection import Action, ActionResult, Selection, Target
 lazy from broker.wire.queues import MessageView
 
 COUNT_MAX = 10_000

@@ -7,7 +7,7 @@ import click
 import msgspec
 
 from broker.cli.json_input import decode_json
-from broker.wire.booleans import parse_boolean
+from broker.text.booleans import parse_boolean
 from broker.wire.settings import POLICY_FLAGS, POLICY_NUMBERS
 lazy from broker.client.session.durations import parse_duration, size
 

@@ -15,8 +15,8 @@ from urllib.parse import quote
 
 from broker.client.session.checks import truncate_with_hash
 from broker.errors import ConfigError
-from broker.task_model.tenants import SCOPE
 from broker.wire.plain_values import plain
+from broker.wire.tenants import SCOPE
 
 _SEPARATOR: Final = " scope="
 QUERY_THREAD_S: Final = 5.0

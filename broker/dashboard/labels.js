@@ -1,4 +1,4 @@
-// The one label of each state of a task. A test checks that this table equals that of `broker/task_model/labels.py`.
+// The one label of each state of a task. A test checks that this table equals that of `broker/tasks/model/labels.py`.
 
 /** Each label with the values that stand for it in the API. */
 const LABELS = [

@@ -3,7 +3,8 @@
 from typing import Final
 
 from broker.health.rules import CRITICAL, WARNING, CheckInput, CheckResults, Scope, rule
-from broker.wire.status import REBUILDING, count_text
+from broker.text.formatting import count_text
+from broker.wire.status import REBUILDING
 
 _SILENT: Final = "up == 0 and on (job, instance) max_over_time(raftmq_ready[7d])"
 """PromQL that selects the nodes that Prometheus cannot scrape.

@@ -1,8 +1,8 @@
 """The health check for regular backups."""
 
 from broker.health.rules import WARNING, CheckInput, CheckResults, rule
+from broker.text.formatting import duration_text, timestamp_text
 from broker.wire.backups import NO_COPY, BackupStatus
-from broker.wire.status import duration_text, timestamp_text
 
 
 @rule(

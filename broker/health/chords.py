@@ -3,7 +3,7 @@
 from urllib.parse import quote, urlencode
 
 from broker.health.rules import WARNING, CheckInput, CheckResults, rule
-from broker.wire.status import age_text, count_text, excerpt
+from broker.text.formatting import age_text, count_text, excerpt
 
 
 @rule(

@@ -12,7 +12,7 @@ from broker.health.rules import (
     rule,
 )
 from broker.health.text import list_text
-from broker.wire.status import age_text, timestamp_text
+from broker.text.formatting import age_text, timestamp_text
 
 
 @rule(

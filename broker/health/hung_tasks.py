@@ -5,8 +5,9 @@ from typing import Final
 from urllib.parse import quote, urlencode
 
 from broker.health.rules import WARNING, CheckInput, CheckResults, Scope, rule
+from broker.text.formatting import age_text, count_text, duration_text, excerpt
 from broker.wire.running_tasks import HungRun, hung_runs
-from broker.wire.status import SessionStatus, age_text, count_text, duration_text, excerpt
+from broker.wire.status import SessionStatus
 
 WARNINGS_MAX: Final = 5
 """Maximum number of task names that are reported. The last warning counts the others."""

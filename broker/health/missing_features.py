@@ -8,7 +8,8 @@ from typing import Final
 import msgspec
 
 from broker.health.rules import NAMES_MAX, WARNING, CheckInput, CheckResults, Scope, rule
-from broker.wire.status import SessionStatus, count_text, excerpt
+from broker.text.formatting import count_text, excerpt
+from broker.wire.status import SessionStatus
 
 FEATURES_MAX: Final = 100
 """Maximum number of features per virtual host. Further ones are ignored."""

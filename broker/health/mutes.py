@@ -13,9 +13,10 @@ from msgspec.structs import replace
 
 from broker.health.limits import OTHER_LIMITS
 from broker.health.rules import REGISTERED, AlertRule, CheckInput, Finding, Scope, check_name
+from broker.text.formatting import excerpt
 from broker.wire.access import ALL_VHOSTS
 from broker.wire.mutes import Mute, MuteTarget
-from broker.wire.status import QueueStatus, Signs, excerpt
+from broker.wire.status import QueueStatus, Signs
 from broker.wire.task_ends import NAME_MAX
 
 TARGETS_MAX: Final = 20

@@ -19,16 +19,9 @@ from broker.health.rules import (
     rule,
 )
 from broker.health.text import list_text
-from broker.wire.pressure import (
-    DELETE_RESULTS,
-    MEMORY,
-    RESULTS,
-    Level,
-    bytes_text,
-    foreign_text,
-    owner_text,
-)
-from broker.wire.status import NodeStatus, Signs, age_text, count_text, percent_text
+from broker.text.formatting import age_text, bytes_text, count_text, percent_text
+from broker.wire.pressure import DELETE_RESULTS, MEMORY, RESULTS, Level, foreign_text, owner_text
+from broker.wire.status import NodeStatus, Signs
 
 
 @rule(

@@ -19,7 +19,8 @@ from broker.health.rules import (
     check_name,
 )
 from broker.health.schedules import subject_of
-from broker.wire.status import NodeStatus, Signs, excerpt
+from broker.text.formatting import excerpt
+from broker.wire.status import NodeStatus, Signs
 from broker.wire.webhooks import WarningEvent, WarningKey
 
 TEXT_LENGTH_MAX: Final = 400

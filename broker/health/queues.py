@@ -17,8 +17,8 @@ from broker.health.rules import (
     rule,
 )
 from broker.health.text import is_or_are, queue_link, queue_names
+from broker.text.formatting import age_text, count_text, percent_text, timestamp_text
 from broker.wire.queues import FAILED_TASKS, LOST_TASKS, OPERATOR_QUEUES, UNROUTABLE_TASKS
-from broker.wire.status import age_text, count_text, percent_text, timestamp_text
 
 _FOR_WORKERS = ", ".join(f'queue!="{name}"' for name in sorted(OPERATOR_QUEUES))
 

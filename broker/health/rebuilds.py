@@ -1,7 +1,8 @@
 """Health checks for rebuilds, forks and hidden data directories."""
 
 from broker.health.rules import CRITICAL, WARNING, CheckInput, CheckResults, Scope, rule
-from broker.wire.status import all_rebuilds, count_text
+from broker.text.formatting import count_text
+from broker.wire.status import all_rebuilds
 
 
 @rule(

@@ -4,7 +4,8 @@ from typing import Final
 from urllib.parse import quote, urlencode
 
 from broker.health.rules import WARNING, CheckInput, CheckResults, ScheduleWarning, Scope, rule
-from broker.wire.status import NodeStatus, excerpt
+from broker.text.formatting import excerpt
+from broker.wire.status import NodeStatus
 from broker.wire.task_ends import NAME_MAX
 from broker.wire.webhooks import WarningKey
 

@@ -9,6 +9,7 @@ import msgspec
 
 from broker.health.rules import UNCONSUMED_S, WARNING, CheckInput, CheckResults, Scope, rule
 from broker.health.text import is_or_are
+from broker.text.formatting import count_text, timestamp_text
 from broker.wire.set_aside import (
     ARGUMENTS,
     PAUSED,
@@ -17,7 +18,7 @@ from broker.wire.set_aside import (
     PausedTask,
     SetAsideCount,
 )
-from broker.wire.status import QueueStatus, count_text, timestamp_text
+from broker.wire.status import QueueStatus
 
 WARNINGS_MAX: Final = 5
 """Maximum number of task names that each check reports. The remaining names share one warning."""

@@ -8,18 +8,8 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from broker.wire.status import (
-    FAILING_SHARE,
-    GONE_MS,
-    RECENT_MS,
-    NodeStatus,
-    ShardTasks,
-    TaskStatus,
-    age_text,
-    duration_text,
-    excerpt,
-    percent_text,
-)
+from broker.text.formatting import age_text, duration_text, excerpt, percent_text
+from broker.wire.status import FAILING_SHARE, GONE_MS, RECENT_MS, NodeStatus, ShardTasks, TaskStatus
 from broker.wire.task_ends import CRASH_ERROR
 from broker.wire.tasks import DAY_MS, FINE_MS, Deploy, GoneWorker, merged_workers
 

@@ -9,7 +9,7 @@ from broker.health.observations import RULES_BY_NAME
 from broker.health.rules import Scope
 from broker.health.schedules import dashboard_page
 from broker.health.sections import help_for
-from broker.wire.status import excerpt, printable
+from broker.text.formatting import excerpt, printable
 from broker.wire.webhooks import WarningEvent
 
 TEXT_MAX: Final = 2000

@@ -45,7 +45,7 @@ from broker.http.overview import ClusterHandlers
 from broker.http.request_progress import report_progress
 from broker.http.responses import error
 from broker.http.routes import routes
-from broker.wire.status import excerpt
+from broker.text.formatting import excerpt
 
 logger = logging.getLogger(__name__)
 

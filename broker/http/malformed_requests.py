@@ -5,7 +5,7 @@ import time
 
 from aiohttp.http_exceptions import HttpProcessingError
 
-from broker.wire.status import excerpt
+from broker.text.formatting import excerpt
 
 EVERY_S = 1.0
 

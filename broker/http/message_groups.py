@@ -6,14 +6,14 @@ from typing import Any, Final
 
 import msgspec
 
-from broker.client.queues.selection import Selection, messages_in
 from broker.client.queues.statuses import own_queues
 from broker.client.session.checks import check_name
-from broker.client.tasks.scheduled import by_due_time, is_scheduled, newest_calls
-from broker.client.tasks.status_context import StatusContext
 from broker.http.client_pool import UserClient
 from broker.http.overview import ClusterHandlers
-from broker.task_model.dead_letters import death_queue, death_reason, is_dead_letter
+from broker.tasks.lookup.scheduled import by_due_time, is_scheduled, newest_calls
+from broker.tasks.model.dead_letters import death_queue, death_reason, is_dead_letter
+from broker.tasks.selection import Selection, messages_in
+from broker.tasks.status_context import StatusContext
 from broker.wire.queues import OPERATOR_QUEUES, STATES, Browse, MessageView, PageView
 from broker.wire.status import BindingStatus, QueueStatus
 

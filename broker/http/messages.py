@@ -7,13 +7,13 @@ import msgspec
 from msgspec import Meta
 
 from broker.client import Client
-from broker.client.queues import selection
 from broker.client.queues.removals import RemovalCheck
-from broker.client.tasks.redrive_effects import AFTER_ERRBACK, observe_change
 from broker.http.responses import BadRequest
+from broker.tasks import selection
+from broker.tasks.repair.effect_views import SKIP_ERRBACKS, RetryEffects
+from broker.tasks.repair.redrive_effects import AFTER_ERRBACK, observe_change
+from broker.text.formatting import excerpt
 from broker.wire.queues import LOST_TASKS, STATES, PageView
-from broker.wire.retry_effects import SKIP_ERRBACKS, RetryEffects
-from broker.wire.status import excerpt
 
 SELECTED_MAX: Final = 1000
 """Maximum number of messages changed per request. Use the response's `next` to continue."""

@@ -10,15 +10,15 @@ from typing import Final
 
 import msgspec
 
-from broker.actions.progress import report_search_progress
 from broker.actions.tasks.new_task import NewTask, build_task_message
 from broker.actions.tasks.retry import Again, retry_task
-from broker.actions.tasks.show import TaskView, lookup_task, view_of
 from broker.client.session.checks import check_key
 from broker.http.client_pool import UserClient
 from broker.http.new_messages import publish_mandatory
-from broker.task_model.in_flight import Report
-from broker.wire.retry_effects import RetryEffects
+from broker.tasks.lookup.details import TaskView, lookup_task, view_of
+from broker.tasks.model.in_flight import Report
+from broker.tasks.repair.effect_views import RetryEffects
+from broker.tasks.search_progress import report_search_progress
 from broker.wire.task_ends import RESULT_KEY
 
 LOOKUPS_MAX: Final = 4

@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from broker.escaping import escape_json
-from broker.wire.status import excerpt
+from broker.text.formatting import excerpt
 
 MESSAGE_MAX: Final = 4000
 """Maximum number of characters in a message. Longer messages are truncated."""

@@ -22,7 +22,8 @@ from broker.system.process_limits import (
     throttled_seconds,
     throttling_files,
 )
-from broker.wire.pressure import DISK, MEMORY, STORE, Gauge, Level, bytes_text, resource_text
+from broker.text.formatting import bytes_text
+from broker.wire.pressure import DISK, MEMORY, STORE, Gauge, Level, resource_text
 from raftlog.store.capacity import FileUsage
 from raftlog.store.store import LmdbStore
 

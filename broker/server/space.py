@@ -30,6 +30,7 @@ from broker.services.history.machine import TaskMachine
 from broker.services.history.maintenance import trim
 from broker.services.queues.machine import QueueMachine
 from broker.services.results.machine import ResultMachine
+from broker.text.formatting import percent_text
 from broker.wire.commands import BatchError, EndsForget, ResultsEvict
 from broker.wire.pressure import (
     HISTORY,
@@ -43,7 +44,6 @@ from broker.wire.pressure import (
     Usage,
     resource_text,
 )
-from broker.wire.status import percent_text
 from raftlog.record import body_disk_bytes
 from raftlog.store_errors import CorruptRecord
 

@@ -11,7 +11,7 @@ from typing import Final
 
 import click
 
-from broker.wire.status import excerpt
+from broker.text.formatting import excerpt
 
 EMPTY_OPTIONS: Final = frozenset({"--domain", "--exchange", "--note", "--routing-key"})
 """Options for which the empty string is a valid value, such as the default exchange."""

@@ -39,7 +39,7 @@ class Source(IntEnum):
 
 
 class ChordCopy(IntEnum):
-    """A chord's copy of a result or of arguments. See `broker.task_model.chord_keys`."""
+    """A chord's copy of a result or of arguments. See `broker.tasks.model.chord_keys`."""
 
     NONE = 0
     PART = 1  #: a part of a running chord

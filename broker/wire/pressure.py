@@ -9,6 +9,8 @@ from typing import Final
 
 import msgspec
 
+from broker.text.formatting import bytes_text
+
 DISK: Final = "disk"
 STORE: Final = "store"  #: the data file, up to `store_bytes_max`
 MEMORY: Final = "memory"
@@ -79,13 +81,6 @@ class ShardSize(msgspec.Struct, frozen=True, array_like=True):
 def resource_text(resource: str) -> str:
     """Return a resource's display name, such as "disk space"."""
     return resource if resource == MEMORY else f"{resource} space"
-
-
-def bytes_text(count: int) -> str:
-    """Format a number of bytes for display, such as "1.5 GiB"."""
-    units = (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("bytes", 0))
-    unit, size = next((each for each in units if count >= each[1]), units[-1])
-    return f"{count / (size or 1):.1f}".removesuffix(".0") + f" {unit}"
 
 
 def foreign_text(gauge: Gauge) -> str:

@@ -11,8 +11,8 @@ from fractions import Fraction
 from math import ceil
 from typing import Any, Final
 
+from broker.text.time_units import unit_ms
 from broker.wire.key_limits import Rate, rate_of
-from broker.wire.time_units import unit_ms
 
 RATE_SETTINGS: Final = ("rate", "rate-per-key")
 

@@ -9,9 +9,9 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
+from broker.text.redaction import MASK
+from broker.text.secret_arguments import DEFAULT_SECRET_NAMES, SecretNames
 from broker.wire.locks import LockView
-from broker.wire.redaction import MASK
-from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES, SecretNames
 
 SECRET_NOTE: Final = " (secret key)"
 """The end of a holder's note if the name is secret by the application's own rules."""

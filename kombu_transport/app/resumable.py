@@ -17,7 +17,7 @@ from celery import Signature, Task
 import kombu_transport.require_broker  # noqa: F401
 from broker.errors import ConfigError, ContentTooLarge, InvalidArgument
 from broker.system.signatures import read_signature
-from broker.task_model.progress import CALL, VALUE_BYTES_MAX, Checkpoint
+from broker.tasks.model.progress import CALL, VALUE_BYTES_MAX, Checkpoint
 from kombu_transport.app.resumable_run import (
     MEMORY,
     MemoryStore,

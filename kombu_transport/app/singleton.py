@@ -35,7 +35,7 @@ from broker.errors import (
     ConfigError,
 )
 from broker.system.native_threads import thread_ids
-from broker.wire.redaction import MASK
+from broker.text.redaction import MASK
 from broker.wire.secret_locks import SECRET_NOTE, is_secret
 from kombu_transport.app.singleton_locks import (
     ON_RUNNING,

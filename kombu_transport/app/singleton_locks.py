@@ -36,8 +36,8 @@ from broker.errors import (
     ResourceExhausted,
     Unavailable,
 )
+from broker.text.redaction import MASK
 from broker.wire.locks import VerifyLock
-from broker.wire.redaction import MASK
 from broker.wire.unique import RESENT, UNIQUE
 from kombu_transport.config.options import SILENCE_GRACE_S
 from kombu_transport.envelope import DEDUPLICATION_ID

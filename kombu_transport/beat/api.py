@@ -11,7 +11,7 @@ import kombu_transport.require_broker  # noqa: F401
 from broker.client.schedule_store import ScheduleStore, Stored
 from broker.client.schedules import Entry, EntryRecord
 from broker.errors import ConfigError
-from broker.task_model.tenants import SCOPE
+from broker.wire.tenants import SCOPE
 from kombu_transport.beat.descriptions import zone_name
 from kombu_transport.beat.due import from_us, to_us, to_utc
 from kombu_transport.beat.options import beat_options

@@ -9,7 +9,7 @@ from celery.schedules import crontab, solar
 from celery.schedules import schedule as interval
 
 from broker.client.schedules import ENTRIES_MAX, DescribedEntry, Description
-from broker.wire.status import period_text
+from broker.text.formatting import period_text
 from broker.wire.task_ends import NAME_MAX, truncate_text
 
 DAYS: Final = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")

@@ -16,7 +16,7 @@ from zoneinfo import available_timezones
 
 from broker.client.schedules import ENTRY_BYTES_MAX
 from broker.errors import ConfigError
-from broker.wire.status import excerpt
+from broker.text.formatting import excerpt
 from kombu_transport.beat.descriptions import DAYS, MONTHS
 from kombu_transport.beat.timing import CRON_FIELDS, parse_cron, split_cron
 

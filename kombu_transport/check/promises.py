@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from broker.wire.status import excerpt
+from broker.text.formatting import excerpt
 from kombu_transport.check.application import is_own_url
 from kombu_transport.check.task_options import is_annotated, own_tasks
 from kombu_transport.config.checks import BACKEND_OPTIONS, BROKER_OPTIONS

@@ -6,7 +6,7 @@ from difflib import get_close_matches
 from typing import Final, NamedTuple
 
 from broker.errors import ConfigError
-from broker.wire.status import excerpt, printable
+from broker.text.formatting import excerpt, printable
 from kombu_transport.config.rules import Level, Rule
 
 logger = logging.getLogger(__name__)

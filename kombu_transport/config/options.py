@@ -13,8 +13,8 @@ import msgspec
 import kombu_transport.require_broker  # noqa: F401
 from broker.client.session.url import Address
 from broker.errors import ConfigError
+from broker.text.secret_arguments import SECRET_NAMES, words_of
 from broker.wire.plain_values import plain
-from broker.wire.secret_arguments import SECRET_NAMES, words_of
 from broker.wire.set_aside import WAIT_MS_MAX
 
 CONNECT_TIMEOUT_S = 4.0

@@ -10,7 +10,7 @@ from celery.bin.base import CeleryCommand, CeleryOption
 from kombu.exceptions import KombuError
 
 lazy from broker.errors import RaftMQError
-lazy from broker.wire.status import printable
+lazy from broker.text.formatting import printable
 lazy from kombu_transport.django_support.celery_beat_import import Action, import_periodic_tasks
 lazy from kombu_transport.runtime.client import borrow_client
 

@@ -16,11 +16,11 @@ from kombu_transport.publishing.chord_sends import identifying_send, marking_inh
 from kombu_transport.publishing.sending import GROUP, SENDING, sending_once
 from kombu_transport.runtime.scope_context import applying_in_scope
 from kombu_transport.runtime.which_broker import is_raftmq_app
-lazy from broker.task_model.chord_keys import LEADS_TO
-lazy from broker.task_model.links import REPAIRS_PART
-lazy from broker.task_model.mapped_tasks import MAPPED, mapped_calls
-lazy from broker.task_model.progress import CALL
-lazy from broker.task_model.workflows import chords_after
+lazy from broker.tasks.model.chord_keys import LEADS_TO
+lazy from broker.tasks.model.links import REPAIRS_PART
+lazy from broker.tasks.model.mapped_tasks import MAPPED, mapped_calls
+lazy from broker.tasks.model.progress import CALL
+lazy from broker.tasks.model.workflows import chords_after
 lazy from broker.wire.queues import DEATHS
 lazy from kombu_transport.envelope import DEDUPLICATION_ID
 lazy from kombu_transport.publishing.argument_policy import redact_headers

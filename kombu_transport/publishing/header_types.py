@@ -21,8 +21,8 @@ from uuid import UUID
 
 from kombu.utils.json import JSONEncoder, object_hook
 
-from broker.task_model.tenants import TENANT_HEADERS
 from broker.wire.plain_values import DICT_TYPES
+from broker.wire.tenants import TENANT_HEADERS
 from broker.wire.unique import UNIQUE
 from kombu_transport.envelope import DEDUPLICATION_ID
 

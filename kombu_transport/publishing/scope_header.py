@@ -4,7 +4,7 @@ import sys
 from typing import Any, Final
 
 from broker.client.scopes import hidden_tenant, request_with, selected_schema
-from broker.task_model.tenants import SCHEMA, SCOPE
+from broker.wire.tenants import SCHEMA, SCOPE
 from broker.wire.unique import UNIQUE, UNIQUE_PREFIX
 from kombu_transport.envelope import DEDUPLICATION_ID
 from kombu_transport.publishing.sending import SENDING

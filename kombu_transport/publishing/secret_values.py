@@ -12,8 +12,8 @@ from typing import Any, Final
 from urllib.parse import quote, quote_plus
 from uuid import UUID
 
-from broker.wire.redaction import MASK
-from broker.wire.secret_arguments import SecretNames
+from broker.text.redaction import MASK
+from broker.text.secret_arguments import SecretNames
 
 VALUE_CHARS_MIN: Final = 4
 """Length below which a value is not searched for, because it would match unrelated text."""

@@ -28,8 +28,8 @@ from celery.exceptions import ChordError
 from kombu.exceptions import ContentDisallowed, DecodeError
 
 from broker.errors import PreconditionFailed
-from broker.task_model.chord_keys import WATCH_KEY, retried_key
-from broker.task_model.workflows import own_tasks
+from broker.tasks.model.chord_keys import WATCH_KEY, retried_key
+from broker.tasks.model.workflows import own_tasks
 from broker.wire.live_tasks import ScanChords, ScannedChords
 from broker.wire.results import FoundChords, ListChords
 from kombu_transport.results.chord_repair import KEEP_S, ChordRepair, end_unless_claimed

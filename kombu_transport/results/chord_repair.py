@@ -20,7 +20,7 @@ from kombu.utils.encoding import str_to_bytes
 from broker.client.results import WRITES_PER_BATCH
 from broker.client.session.checks import chunked
 from broker.errors import PreconditionFailed
-from broker.task_model.chord_keys import BODY, CHORD_KEY, KEY_FIELD, OFFER, PREFIXED, REPAIR
+from broker.tasks.model.chord_keys import BODY, CHORD_KEY, KEY_FIELD, OFFER, PREFIXED, REPAIR
 
 KEEP_S: Final = 86_400.0
 """Seconds for which a failed chord can be repaired if results never expire.

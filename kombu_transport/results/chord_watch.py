@@ -21,10 +21,10 @@ from kombu.utils.encoding import str_to_bytes
 
 from broker.client.scopes import request_with
 from broker.errors import RaftMQError
-from broker.task_model.chord_keys import KEY_FIELD, WATCH_KEY
-from broker.task_model.tenants import SCOPE
+from broker.tasks.model.chord_keys import KEY_FIELD, WATCH_KEY
 from broker.wire.keys import KEY
 from broker.wire.plain_values import plain
+from broker.wire.tenants import SCOPE
 from kombu_transport.publishing.chord_sends import SEND_ID, WATCHED
 from kombu_transport.results.chord_repair import KEEP_S
 from kombu_transport.runtime.tenants import schema_headers, scope_of_call

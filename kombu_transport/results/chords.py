@@ -37,9 +37,9 @@ from broker.errors import (
     StorageFull,
     Unavailable,
 )
-from broker.task_model.chord_keys import KEY_FIELD
-from broker.task_model.links import REPAIRS_PART, mark_chord_parts
-from broker.task_model.workflows import tasks_in
+from broker.tasks.model.chord_keys import KEY_FIELD
+from broker.tasks.model.links import REPAIRS_PART, mark_chord_parts
+from broker.tasks.model.workflows import tasks_in
 from broker.wire.queues import DEATHS
 from kombu_transport import errors
 from kombu_transport import url as urls

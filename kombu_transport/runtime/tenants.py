@@ -26,9 +26,9 @@ from broker.client.scopes import (
     tenant_connection,
 )
 from broker.errors import ConfigError
-from broker.task_model.tenants import SCHEMA, SCOPE
 from broker.wire.keys import key_error
 from broker.wire.plain_values import plain
+from broker.wire.tenants import SCHEMA, SCOPE
 
 _FUNCTION: Final = "_raftmq_scope_function"
 _LEFT_OVER: Final = "_raftmq_left_over"  #: holds the tenant's `id`, so that no copy has the mark

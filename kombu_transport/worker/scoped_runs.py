@@ -20,7 +20,7 @@ from celery.app.task import Context
 from celery.exceptions import Ignore
 
 from broker.client.scopes import has_django_tenants
-from broker.task_model.tenants import SCOPE
+from broker.wire.tenants import SCOPE
 from kombu_transport.runtime.scope_context import (
     SCOPE_CONTEXT,
     ScopeContext,

@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from broker.client.results import Asked
 from broker.errors import RaftMQError, SessionExpired
-from broker.task_model.dead_letters import outcome_key
-from broker.task_model.workflows import TASK, parse_signature
+from broker.tasks.model.dead_letters import outcome_key
+from broker.tasks.model.workflows import TASK, parse_signature
 from broker.wire.queues import DEATHS, MessageView
 from kombu_transport.errors import BrokerUnavailable
 from kombu_transport.message import (

@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.wire.status import age_text, duration_text, period_text
+from broker.text.formatting import age_text, duration_text, period_text
 
 
 @pytest.mark.parametrize(

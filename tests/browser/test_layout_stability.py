@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client
-from broker.wire.status import age_text, duration_text
+from broker.text.formatting import age_text, duration_text
 from tests.browser.conftest import WAIT_MS, Open, sync_api
 from tests.browser.pages import NAMES, go, hide, settle
 from tests.end_to_end.operations import publish

@@ -6,8 +6,8 @@ import pytest
 from celery import Celery, chord
 
 from broker.actions.tasks.list_tasks import ListTasks
-from broker.actions.tasks.task_list import running_progress
 from broker.client import Client
+from broker.tasks.task_list import running_progress
 from broker.testing.celery_worker import running_worker
 from kombu_transport import safe_defaults
 from raftmq import resumable

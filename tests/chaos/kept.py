@@ -1,7 +1,7 @@
 """Reads the tasks that a cluster keeps because they were lost with their process or worker."""
 
 from broker.client import Client
-from broker.client.queues.selection import Selection, messages_in
+from broker.tasks.selection import Selection, messages_in
 from broker.wire.queues import LOST_TASKS, PREVIEW_MAX, MessageView
 
 

@@ -8,11 +8,11 @@ from typing import Any
 from celery import Celery, chord
 
 from broker.actions.tasks.show_timeline import ShowStages, ShowTimeline
-from broker.actions.tasks.stages.as_text import stages_text
-from broker.actions.tasks.stages.views import WorkflowStages
-from broker.actions.tasks.timeline.views import Story
+from broker.actions.tasks.stages_as_text import stages_text
 from broker.client import Client
 from broker.errors import NotFound
+from broker.tasks.workflow.stage_views import WorkflowStages
+from broker.tasks.workflow.views import Story
 from tests.support.celery_worker import Worker
 from tests.support.cluster import Cluster
 from tests.support.entry_points import python_path

@@ -16,8 +16,8 @@ from kombu.utils import json as kombu_json
 
 from benchmarks.redis_server import redis_is_installed, redis_server
 from broker.client import Client
-from broker.client.tasks.retry_message import build_retry_message
 from broker.protocol import Content, decode_content, encode_content
+from broker.tasks.repair.retry_message import build_retry_message
 from broker.testing.celery_worker import running_worker
 from kombu_transport.message import encode_message, to_content
 from kombu_transport.publishing.header_types import TYPES

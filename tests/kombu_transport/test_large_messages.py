@@ -5,10 +5,10 @@ from collections.abc import Iterator
 import pytest
 
 from broker.client import Client, Content
-from broker.client.queues.selection import Selection, apply_action, remove
-from broker.client.tasks.failed_runs import FailedRun
-from broker.client.tasks.retry import find_dead_letters
-from broker.client.tasks.revocable import preview_revocation
+from broker.tasks.repair.failed_runs import FailedRun
+from broker.tasks.repair.retry import find_dead_letters
+from broker.tasks.repair.revocable import preview_revocation
+from broker.tasks.selection import Selection, apply_action, remove
 from broker.wire.queues import task_key
 from tests.support.cluster import Cluster
 

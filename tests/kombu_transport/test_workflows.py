@@ -15,14 +15,14 @@ from click.testing import CliRunner
 from broker.actions.tasks.list_workflows import ListWorkflows
 from broker.actions.tasks.retry import Again, retry_task
 from broker.actions.tasks.show_timeline import ShowTimeline
-from broker.actions.tasks.timeline import queues
-from broker.actions.tasks.timeline.views import Story
-from broker.actions.tasks.workflows.views import Workflow
 from broker.cli import cli
 from broker.client import Client
 from broker.client.session import core
 from broker.errors import ConfigError, InvalidArgument, PreconditionFailed
-from broker.task_model.chord_keys import KEY_FIELD
+from broker.tasks.model.chord_keys import KEY_FIELD
+from broker.tasks.workflow import queues
+from broker.tasks.workflow.views import Story
+from broker.tasks.workflow_list.views import Workflow
 from broker.wire.features import NEWEST
 from broker.wire.results import ListChords
 from tests.kombu_transport.lifecycle.backends import backend_settings

@@ -4,7 +4,7 @@ from typing import Any
 
 from celery import chain, chord, group
 
-from broker.actions.tasks.stages.views import StageRow, WorkflowStages
+from broker.tasks.workflow.stage_views import StageRow, WorkflowStages
 from tests.kombu_transport.shop import Shop
 
 

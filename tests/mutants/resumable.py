@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.client.tasks import erase
+from broker.tasks.repair import erase
 from kombu_transport.app import resumable
 from kombu_transport.app.resumable import _Methods
 from kombu_transport.app.resumable_run import MemoryStore, Run

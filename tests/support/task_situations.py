@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from kombu import Exchange, Queue
 
-from broker.client.queues.selection import Selection, apply_action, move, redrive
+from broker.tasks.selection import Selection, apply_action, move, redrive
 from broker.wire.queues import ENDS_TASKS
 from broker.wire.unique import QUIET, UNIQUE
 from kombu_transport.worker.monitoring.report import REPORTED_TASKS_MAX

@@ -9,8 +9,8 @@ from click.testing import CliRunner
 
 from broker.cli import cli
 from broker.client import Client
-from broker.client.tasks.erase import erase_runs
 from broker.errors import AccessRefused
+from broker.tasks.repair.erase import erase_runs
 from broker.testing.celery_worker import running_worker
 from raftmq import TaskFilter
 from tests.support.cluster import NODES, READY_S, eventually, python_environment

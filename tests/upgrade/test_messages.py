@@ -15,12 +15,12 @@ from broker.core.sessions.logins import no_role_message
 from broker.core.sessions.queries import FULL
 from broker.errors import AccessRefused
 from broker.services.history.workers import NAMELESS
+from broker.text.secret_arguments import NOT_KEPT
 from broker.wire.arguments import ALREADY_EXISTS
 from broker.wire.failure_folding import OTHER_ERRORS, OTHER_MESSAGES
 from broker.wire.metadata import SAID_GOODBYE
 from broker.wire.pressure import MEMORY, Gauge
 from broker.wire.queues import DEAD_LETTER, Ending, removal_reason
-from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.secret_locks import SECRET_NOTE
 from broker.wire.task_ends import WORKER_LOST_TEXT
 from broker.wire.tasks import OTHER_TASKS

@@ -6,10 +6,11 @@ from msgspec import Meta
 
 from broker.actions.action import Action, ReadAction, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
-from broker.actions.times import check_time, now_ms, resolve_time_ms
+from broker.actions.times import check_time, resolve_time_ms
+from broker.system.clock import now_ms
 from broker.tables import Columns, format_item_table
+from broker.text.formatting import age_text, printable, timestamp_text
 from broker.wire.access import Role
-from broker.wire.status import age_text, printable, timestamp_text
 from broker.wire.tasks import Deploy
 lazy from broker.client import Client
 

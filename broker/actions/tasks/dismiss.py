@@ -14,18 +14,18 @@ from broker.actions.shell_words import command_line
 from broker.actions.tasks.retry_as_text import awaiting_worker_lines
 from broker.actions.tasks.revoke import link_lines
 from broker.errors import ConfigError, PreconditionFailed
-from broker.task_model.headers import listed_task_name
+from broker.tasks.model.headers import listed_task_name
+from broker.text.formatting import count_text, counted_names_text, excerpt
 from broker.wire import queues as wire
 from broker.wire.access import Role
 from broker.wire.queues import LOST_OUTCOME, LOST_TASKS
-from broker.wire.status import count_text, counted_names_text, excerpt
 from broker.wire.tasks import TaskFilter, matches_task_name
 lazy from broker.client import Client
-lazy from broker.client.queues.selection import Selection, messages_in
 lazy from broker.client.queues.statuses import own_queues
 lazy from broker.client.session.checks import chunked
-lazy from broker.client.tasks.kept import queues_of_unkept
-lazy from broker.client.tasks.waiting_links import WaitingLinks
+lazy from broker.tasks.repair.kept import queues_of_unkept
+lazy from broker.tasks.repair.waiting_links import WaitingLinks
+lazy from broker.tasks.selection import Selection, messages_in
 
 NAMES_SHOWN: Final = 5
 _SUCCESSORS: Final = "steps that will never run"
@@ -141,7 +141,7 @@ class DismissTasks(Action):
 
     def _find_lost(self, client: Client) -> tuple[list[int], DismissedView]:
         """Return the IDs of the selected messages in `celery.lost`, and their summary."""
-        from broker.client.tasks.kept import awaiting_worker
+        from broker.tasks.repair.kept import awaiting_worker
 
         # Before the search, so that it finds a task that is kept in the meantime.
         unkept = awaiting_worker(client, TaskFilter(task=self.task.strip())) if self.lost else []

@@ -9,16 +9,16 @@ from msgspec import Meta
 
 from broker.actions.action import Plan, Report
 from broker.actions.fields import ONLY_COMMAND, ONLY_HTTP, SearchText
-from broker.actions.progress import report_progress
 from broker.actions.tasks.run_filters import RunFilters
 from broker.actions.times import check_not_split
 from broker.errors import ConfigError
+from broker.tasks.search_progress import report_progress
+from broker.text.encoded_bodies import DECOMPRESSED_MAX
+from broker.text.formatting import count_text, counted_names_text, printable
 from broker.wire.access import Role
-from broker.wire.encoded_bodies import DECOMPRESSED_MAX
 from broker.wire.erasure import Remaining
-from broker.wire.status import count_text, counted_names_text, printable
 lazy from broker.client import Client
-lazy from broker.client.tasks.erase import erase_runs
+lazy from broker.tasks.repair.erase import erase_runs
 
 NAMES_SHOWN: Final = 3
 IDS_SHOWN: Final = 20

@@ -5,18 +5,25 @@ from typing import Any, Final
 
 from msgspec.structs import asdict
 
-from broker.actions.times import now_ms
+from broker.system.clock import now_ms
 from broker.tables import Columns, fields, format_item_table
-from broker.task_model.labels import label_of
-from broker.wire.pressure import bytes_text
-from broker.wire.retry_outcomes import CauseOutcome
-from broker.wire.status import count_text, duration_text, period_text, printable, timestamp_text
+from broker.tasks.gap_notes import missing_runs_text
+from broker.tasks.lookup.outcome_views import CauseOutcome
+from broker.tasks.model.labels import label_of
+from broker.text.formatting import (
+    bytes_text,
+    count_text,
+    duration_text,
+    period_text,
+    printable,
+    timestamp_text,
+)
 from broker.wire.task_ends import CRASH_ERROR, EXPECTED, HOLD
 from broker.wire.tasks import DAY_MS, HistoryGap, HistorySize
-lazy from broker.actions.tasks.task_list.views import ListedTask
-lazy from broker.actions.tasks.timeline.views import TaskLine
 lazy from broker.client.tasks.runs import TaskRun
 lazy from broker.client.tasks.stats import Figures, TaskFigures, TaskNumbers
+lazy from broker.tasks.task_list.views import ListedTask
+lazy from broker.tasks.workflow.views import TaskLine
 
 HISTORY_DISABLED: Final = (
     "the task history is disabled; enable it with `raftmq task history-limits --keep 7d`"
@@ -208,14 +215,6 @@ def _deletion_text(size: HistorySize, since_ms: int | None) -> str | None:
 def gap_text(gap: HistoryGap | None) -> str:
     """Describe the runs that a search may have missed, or return "" if there are none."""
     return "" if gap is None else f"the history is incomplete: {missing_runs_text(gap)}"
-
-
-def missing_runs_text(gap: HistoryGap) -> str:
-    kinds = {"failures": gap.failures_before_ms, "successes and other runs": gap.runs_before_ms}
-    if gap.failures_before_ms == gap.runs_before_ms:
-        kinds = {"runs": gap.runs_before_ms}
-    missing = (f"{kind} before {timestamp_text(ms)}" for kind, ms in kinds.items() if ms)
-    return f"{', and '.join(missing)} may have been deleted"
 
 
 def extent_text(size: HistorySize) -> str:

@@ -10,9 +10,9 @@ from broker.actions.fields import InCommand
 from broker.actions.tasks.schedule.views import OverdueView, ScheduleView
 from broker.health.rules import ScheduleWarning
 from broker.health.schedules import OVERDUE
+from broker.text.formatting import printable
 from broker.wire.access import Role
 from broker.wire.queues import LIMIT_MAX
-from broker.wire.status import printable
 lazy from broker.actions.tasks.schedule.as_text import schedule_text
 lazy from broker.actions.tasks.schedule.failed_jobs import find_failed_jobs
 lazy from broker.actions.tasks.schedule.overdue import overdue_applications

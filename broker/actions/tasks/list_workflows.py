@@ -9,15 +9,16 @@ from msgspec.structs import replace
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
 from broker.actions.tasks.run_filters import Since, TaskName
-from broker.actions.tasks.workflows.views import OpenWorkflows, Workflow
-from broker.actions.times import check_time, now_ms, resolve_time_ms
+from broker.actions.times import check_time, resolve_time_ms
 from broker.errors import ConfigError
+from broker.system.clock import now_ms
 from broker.tables import Columns, format_item_table, with_short_names
+from broker.tasks.workflow_list.views import OpenWorkflows, Workflow
+from broker.text.formatting import age_text, excerpt, printable, timestamp_text
 from broker.wire.access import Role
-from broker.wire.status import age_text, excerpt, printable, timestamp_text
-lazy from broker.actions.tasks.workflows.failed import find_failed_workflows
-lazy from broker.actions.tasks.workflows.finder import WorkflowFinder
 lazy from broker.client import Client
+lazy from broker.tasks.workflow_list.failed import find_failed_workflows
+lazy from broker.tasks.workflow_list.finder import WorkflowFinder
 
 LISTED_DEFAULT: Final = 20
 LISTED_MAX: Final = 200

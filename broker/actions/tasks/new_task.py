@@ -11,16 +11,16 @@ from msgspec import Meta
 
 from broker.actions.fields import Name, Priority, Seconds
 from broker.actions.shell_words import command_line
-from broker.actions.tasks.show import TaskResult
 from broker.client import Content
 from broker.client.session.checks import TASK_ID_BYTES_MAX
 from broker.core.metadata.topics import matches, words_of
 from broker.errors import Code, ConfigError, Refused
 from broker.protocol import task_key
-from broker.task_model.links import link_summary
-from broker.task_model.task_json import encode_task_json
+from broker.tasks.lookup.details import TaskResult
+from broker.tasks.model.links import link_summary
+from broker.tasks.model.task_json import encode_task_json
+from broker.text.secret_arguments import DEFAULT_SECRET_NAMES
 from broker.wire.queues import PREVIEW_MAX
-from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES
 from broker.wire.unique import unique_headers
 
 QUEUE: Final = "celery"

@@ -11,25 +11,25 @@ from msgspec import Meta
 from broker.actions.action import Action, Plan, ReadAction, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
 from broker.actions.shell_words import command_line
-from broker.actions.times import now_ms
 from broker.errors import ConfigError, NotFound, Unavailable
 from broker.health.set_aside import WaitingTask, waiting_tasks
+from broker.system.clock import now_ms
 from broker.tables import Columns, format_item_table
-from broker.task_model.headers import listed_task_name
-from broker.task_model.mapped_tasks import mapped_task_name
+from broker.tasks.model.headers import listed_task_name
+from broker.tasks.model.mapped_tasks import mapped_task_name
+from broker.text.formatting import count_text, printable, timestamp_text
 from broker.wire.access import Role
 from broker.wire.key_limits import rate_of
 from broker.wire.queues import LIMIT_MAX, MessageView
 from broker.wire.rate_spellings import canonical_rate
 from broker.wire.set_aside import PAUSED, WAIT_TEXTS
-from broker.wire.status import count_text, printable, timestamp_text
 from broker.wire.task_ends import NAME_MAX
 from broker.wire.tasks import matches_task_name
 lazy from broker.actions.rehearsal import Rehearsal
 lazy from broker.client import Client
 lazy from broker.client.queues.removals import RemovalCheck, unfinalized_lines
-lazy from broker.client.queues.selection import Selection, pages
 lazy from broker.client.queues.statuses import own_queues
+lazy from broker.tasks.selection import Selection, pages
 
 KNOWN_MS: Final = 7 * 86_400_000
 """A name is known if its task has run within this period, which is all that statistics cover."""

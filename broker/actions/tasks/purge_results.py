@@ -9,12 +9,13 @@ from msgspec import Meta
 
 from broker.actions.action import Action, Plan, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
-from broker.actions.progress import report_progress
-from broker.actions.times import now_ms, parse_duration_ms
+from broker.actions.times import parse_duration_ms
 from broker.errors import ConfigError
+from broker.system.clock import now_ms
+from broker.tasks.search_progress import report_progress
+from broker.text.formatting import count_text, excerpt
 from broker.wire import results as wire
 from broker.wire.access import Role
-from broker.wire.status import count_text, excerpt
 lazy from broker.client import Client
 
 

@@ -12,7 +12,6 @@ from uuid import uuid4
 import msgspec
 
 from broker.actions.fields import Name
-from broker.actions.progress import report_search_progress
 from broker.actions.shell_words import command_line
 from broker.actions.tasks.new_task import (
     TaskTarget,
@@ -22,28 +21,29 @@ from broker.actions.tasks.new_task import (
     task_from_result,
 )
 from broker.actions.tasks.retry_as_text import awaiting_worker_lines
-from broker.actions.tasks.show import TaskResult, result_of
-from broker.actions.tasks.timeline.traces import body_of
 from broker.client import Content, TaskFilter, TaskRun
 from broker.client.queues.messages import Found
-from broker.client.tasks import retry
-from broker.client.tasks.failed_runs import FailedRun, read_kept_details
-from broker.client.tasks.history_lookup import TaskHistory, has_failed, read_task_history
-from broker.client.tasks.kept import find_kept, is_kept, note_id, queues_of_unkept, read_contents
-from broker.client.tasks.retry import NewMessage, Selection, Verdict
-from broker.client.tasks.retry_effects import EffectReader
-from broker.client.tasks.retry_message import build_retry_message, decode_kept_message, retry_id
 from broker.errors import NotFound, PreconditionFailed, Refused
 from broker.protocol import task_key
-from broker.task_model.chord_keys import RETRIED_S, retried_key
-from broker.task_model.labels import label_of
-from broker.task_model.links import UNKNOWN_LINKS
-from broker.task_model.progress import RESUMES
+from broker.tasks.lookup.details import TaskResult, result_of
+from broker.tasks.lookup.history import TaskHistory, has_failed, read_task_history
+from broker.tasks.model.chord_keys import RETRIED_S, retried_key
+from broker.tasks.model.labels import label_of
+from broker.tasks.model.links import UNKNOWN_LINKS
+from broker.tasks.model.progress import RESUMES
+from broker.tasks.repair import retry
+from broker.tasks.repair.effect_views import RetryEffects
+from broker.tasks.repair.failed_runs import FailedRun, read_kept_details
+from broker.tasks.repair.kept import find_kept, is_kept, note_id, queues_of_unkept, read_contents
+from broker.tasks.repair.retry import NewMessage, Selection, Verdict
+from broker.tasks.repair.retry_effects import EffectReader
+from broker.tasks.repair.retry_message import build_retry_message, decode_kept_message, retry_id
+from broker.tasks.search_progress import report_search_progress
+from broker.tasks.workflow.traces import body_of
+from broker.text.secret_arguments import NOT_KEPT
 from broker.wire.keys import KEY
 from broker.wire.plain_values import escape_surrogates
 from broker.wire.queues import LOST_OUTCOME, PREVIEW_MAX
-from broker.wire.retry_effects import RetryEffects
-from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import KEPT_BYTES_MAX, RESULT_KEY, RETRIABLE, is_failed_body
 lazy from broker.client import Client
 

@@ -4,8 +4,8 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from broker.tables import dotted_names, fit_output, with_short_names
-from broker.wire.retry_effects import RetryEffects
-from broker.wire.status import printable
+from broker.tasks.repair.effect_views import RetryEffects
+from broker.text.formatting import printable
 
 ERRBACKS_HINT: Final = (
     "add --no-skip-errbacks if the errbacks only reported the failure, but not if they undid work, "

@@ -10,14 +10,14 @@ from broker.actions.fields import ONLY_HTTP, InCommand
 from broker.actions.messages_as_text import not_found_text
 from broker.actions.tasks.pauses import set_aside_hint
 from broker.errors import NotFound
+from broker.text.formatting import count_text
 from broker.wire.access import Role
-from broker.wire.status import count_text
 from broker.wire.task_ends import RESULT_KEY
 lazy from broker.client import Client
 lazy from broker.client.queues.removals import RemovalCheck, unfinalized_lines
-lazy from broker.client.tasks.retry import stored_states
-lazy from broker.client.tasks.revocable import preview_revocation
-lazy from broker.client.tasks.waiting_links import WaitingLinks
+lazy from broker.tasks.repair.retry import stored_states
+lazy from broker.tasks.repair.revocable import preview_revocation
+lazy from broker.tasks.repair.waiting_links import WaitingLinks
 
 
 class RevokedView(msgspec.Struct, frozen=True):

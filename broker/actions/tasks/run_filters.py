@@ -11,8 +11,8 @@ from broker.actions.fields import InCommand
 from broker.actions.shell_words import command_line
 from broker.actions.times import check_time, resolve_time_ms
 from broker.errors import ConfigError
-from broker.task_model.labels import label_of
-from broker.wire.status import excerpt, timestamp_text
+from broker.tasks.model.labels import label_of
+from broker.text.formatting import excerpt, timestamp_text
 from broker.wire.task_ends import (
     FAILED,
     MESSAGE_MAX,

@@ -11,8 +11,8 @@ from broker.actions.action import Action, Plan, ReadAction, Report
 from broker.actions.fields import InCommand, Name
 from broker.actions.tasks.schedule.views import ChangeView, EntryDetails, SetView
 from broker.errors import ConfigError
+from broker.text.formatting import printable
 from broker.wire.access import Role
-from broker.wire.status import printable
 lazy from broker.actions.tasks.schedule.as_text import entry_details_text
 lazy from broker.actions.tasks.schedule.target import Target, forget_application
 lazy from broker.client import Client

@@ -6,14 +6,14 @@ from msgspec import Meta
 
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
-from broker.actions.tasks.stages.views import WorkflowStages
-from broker.actions.tasks.timeline.views import Story
 from broker.errors import ConfigError
+from broker.tasks.workflow.stage_views import WorkflowStages
+from broker.tasks.workflow.views import Story
 from broker.wire.access import Role
-lazy from broker.actions.tasks.stages.as_text import stages_text
-lazy from broker.actions.tasks.stages.reader import WorkflowReader
-lazy from broker.actions.tasks.timeline.builder import TimelineBuilder
+lazy from broker.actions.tasks.stages_as_text import stages_text
 lazy from broker.client import Client
+lazy from broker.tasks.workflow.builder import TimelineBuilder
+lazy from broker.tasks.workflow.reader import WorkflowReader
 
 LISTED_DEFAULT: Final = 20
 LISTED_MAX: Final = 10_000

@@ -12,10 +12,9 @@ from broker.actions.tasks.history_as_text import RUNS, runs_text
 from broker.actions.tasks.worker_inbox import SessionChoice, ask_worker, find_worker
 from broker.errors import PreconditionFailed, ResourceExhausted
 from broker.tables import Cell, Columns, fields, format_listing
-from broker.task_model.progress import Progress, decode_checkpoint, progress_of
-from broker.wire.pressure import bytes_text
+from broker.tasks.model.progress import Progress, decode_checkpoint, progress_of
+from broker.text.formatting import age_text, bytes_text, printable
 from broker.wire.running_tasks import DESCRIBE, WorkerDetails, WorkerRequest
-from broker.wire.status import age_text, printable
 from broker.wire.task_ends import PROGRESS_KEY
 lazy from broker.client import Client, TaskFilter
 

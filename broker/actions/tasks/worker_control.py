@@ -9,10 +9,10 @@ from msgspec import Meta
 from broker.actions.action import Action, Plan, Report
 from broker.actions.fields import ONLY_HTTP
 from broker.actions.tasks.worker_inbox import SessionChoice, ask_worker, find_worker
+from broker.text.formatting import excerpt
 from broker.wire import running_tasks as wire
 from broker.wire.access import Role
 from broker.wire.running_tasks import WorkerReply, WorkerRequest
-from broker.wire.status import excerpt
 lazy from broker.client import Client
 
 _Queue = Annotated[str, Meta(max_length=255, description="One of the worker's queues.")]

@@ -7,9 +7,10 @@ import msgspec
 from msgspec import Meta
 
 from broker.errors import NotFound, PreconditionFailed
+from broker.text.formatting import excerpt
 from broker.wire import running_tasks as wire
 from broker.wire.running_tasks import WorkerReply, WorkerRequest
-from broker.wire.status import SessionStatus, excerpt
+from broker.wire.status import SessionStatus
 lazy from broker.client import Client
 
 REPLY_S: Final = 5.0

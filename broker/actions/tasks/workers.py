@@ -11,10 +11,10 @@ from broker.actions.tasks.run_filters import Since
 from broker.actions.times import check_time, resolve_time_ms
 from broker.errors import Refused
 from broker.tables import Columns, format_listing
-from broker.wire.status import count_text, printable, process_text, timestamp_text
+from broker.text.formatting import count_text, printable, process_text, timestamp_text
 from broker.wire.tasks import GoneWorker, LostTask
 lazy from broker.client import Client
-lazy from broker.client.queues.selection import messages_by_id
+lazy from broker.tasks.selection import messages_by_id
 
 LISTED_MAX: Final = 10
 """Maximum number of lost or requeued tasks shown per worker in text output."""

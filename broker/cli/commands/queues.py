@@ -15,7 +15,6 @@ from click.core import ParameterSource
 from broker.actions.key_purge import PurgeKey
 from broker.actions.messages_as_text import MESSAGES, PEEKED, PEEKED_KEPT
 from broker.actions.queues import queue_status
-from broker.actions.queues_as_text import partial_text
 from broker.actions.shell_words import command_line, quoted
 from broker.cli.action_commands import add_actions, run_action
 from broker.cli.commands.completion import queue_names
@@ -37,12 +36,14 @@ from broker.cli.output import Group, RepeatableCommand
 from broker.cli.terminal import echo
 from broker.escaping import escape_line
 from broker.tables import Columns, format_item_table, kind_text
+from broker.tasks.gap_notes import partial_text
+from broker.text.formatting import age_text, count_text, printable
 from broker.wire.access import Role
 from broker.wire.queues import LIMIT_MAX, MessageView, PageView, state_label
-from broker.wire.status import QueueStatus, age_text, count_text, printable
+from broker.wire.status import QueueStatus
 lazy from broker.actions.rehearsal import require_role
 lazy from broker.client import Client
-lazy from broker.client.queues.selection import filter_by_state
+lazy from broker.tasks.selection import filter_by_state
 
 BROWSED = 100
 HOSTS_NAMED = 5

@@ -22,7 +22,7 @@ from broker.cli.settings.node_options import explicit_settings, make_config, nod
 from broker.cli.terminal import echo
 from broker.config import Config
 from broker.errors import ConfigError, RaftMQError
-from broker.wire.status import printable, timestamp_text
+from broker.text.formatting import printable, timestamp_text
 lazy from broker.backup.backlog import describe_backlog
 lazy from broker.backup.file_format import Backup
 lazy from broker.backup.restore import restore_data_directory

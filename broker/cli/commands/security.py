@@ -10,8 +10,8 @@ from broker.cli.output import Group, RepeatableCommand
 from broker.cli.terminal import echo
 from broker.errors import AccessRefused, SessionExpired
 from broker.tables import Columns, format_item_table
+from broker.text.formatting import printable
 from broker.wire.access import SecurityView, describe_locked_out
-from broker.wire.status import printable
 
 CUT_OFF: Final[Columns] = {
     "SESSION": lambda each: each.id,

@@ -13,16 +13,16 @@ from broker.actions.tasks.history_as_text import (
     traceback_lines,
 )
 from broker.tables import Cell, Columns, fields, format_item_table
-from broker.task_model.labels import label_of
+from broker.tasks.model.labels import label_of
+from broker.text.formatting import printable, timestamp_text
 from broker.wire.queues import FAILED_TASKS, LOST_OUTCOME, LOST_TASKS, UNROUTABLE_TASKS, state_label
-from broker.wire.status import printable, timestamp_text
 from broker.wire.task_ends import HOLD, INTERRUPTED
-lazy from broker.actions.tasks.show import RAISED, TaskLoss, TaskResult, TaskView
-lazy from broker.actions.tasks.timeline.traces import exception_message
 lazy from broker.client import TaskRun
-lazy from broker.client.tasks.history_lookup import TaskHistory
-lazy from broker.task_model.progress import Progress
-lazy from broker.task_model.status import result_time_ms
+lazy from broker.tasks.lookup.details import RAISED, TaskLoss, TaskResult, TaskView
+lazy from broker.tasks.lookup.history import TaskHistory
+lazy from broker.tasks.model.progress import Progress
+lazy from broker.tasks.model.status import result_time_ms
+lazy from broker.tasks.workflow.traces import exception_message
 
 BAR_WIDTH: Final = 20
 RUNS: Final[Columns] = {

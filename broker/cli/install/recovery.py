@@ -20,8 +20,8 @@ from broker.installation.certificates import create_ca, without_keys
 from broker.installation.changes import Changes, read_record
 from broker.installation.cluster_file import FORMAT, ClusterFile, NodeEntry, validate, with_nodes
 from broker.security.tls import TlsFiles
+from broker.text.formatting import timestamp_text
 from broker.wire.access import ADMIN_NAME, APP_NAME, UserView
-from broker.wire.status import timestamp_text
 
 REVISION_LEAD: Final = 1000
 """Other machines may have been installed from a later copy of the lost file than this one."""

@@ -29,7 +29,7 @@ from broker.cli.terminal import echo
 from broker.config import Config
 from broker.errors import ConfigError, RaftMQError
 from broker.tables import table
-from broker.wire.status import printable, timestamp_text
+from broker.text.formatting import printable, timestamp_text
 lazy from broker.backup.create import BackupSummary, create_backup, format_summary
 lazy from broker.backup.in_place import InPlaceRecovery
 lazy from broker.backup.recovery_links import RecoveryLinks

@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 from broker.client.queues.statuses import own_queues
 from broker.errors import AccessRefused
-from broker.wire.status import count_text
+from broker.text.formatting import count_text
 lazy from broker.client.session.session import Session
 
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 from math import inf
 from typing import Final
 
-from broker.wire.time_units import unit_ms
+from broker.text.time_units import unit_ms
 
 _BYTES: Final = {
     **dict.fromkeys(("b", "byte", "bytes"), 1),

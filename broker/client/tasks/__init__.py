@@ -1,5 +1,4 @@
-"""`client.tasks`: searches the task history, computes statistics, and retries or erases runs.
+"""`client.tasks`: the requests for the task history and statistics. Start with `calls.py`.
 
-Start with `calls.py`, the public methods. `lookup.py` determines a task's status, and `retry.py`
-sends failed tasks again.
+The tools that combine them are in `broker.tasks`.
 """

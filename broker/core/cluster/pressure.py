@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from broker.core.cluster.write_budget import WriteBudget
 from broker.errors import NO_SPACE_FOR
+from broker.text.formatting import bytes_text
 from broker.wire.pressure import (
     CACHE,
     DELETE_RESULTS,
@@ -29,7 +30,6 @@ from broker.wire.pressure import (
     Level,
     PressureReport,
     Usage,
-    bytes_text,
     foreign_text,
     owner_text,
 )

@@ -15,8 +15,9 @@ from msgspec.structs import replace
 from broker.core.cluster import space_quorum
 from broker.core.cluster.cluster import Cluster
 from broker.core.cluster.pressure import Stance, cause_text, free_at, is_short, room
+from broker.text.formatting import bytes_text
 from broker.wire.peers import Cause
-from broker.wire.pressure import MEMORY, Gauge, bytes_text
+from broker.wire.pressure import MEMORY, Gauge
 
 RESUME: Final = 1
 """The `room` that a node needs in every resource to resume."""

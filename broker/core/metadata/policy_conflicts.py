@@ -11,9 +11,10 @@ import msgspec
 
 from broker.core.metadata.pattern import Pattern
 from broker.core.metadata.policies import ALTERNATE, EXCHANGES, QUEUES, precedence
+from broker.text.formatting import printable
 from broker.wire.key_limits import KEY_SETTINGS, limits_of
 from broker.wire.settings import settings_of
-from broker.wire.status import PolicyStatus, printable
+from broker.wire.status import PolicyStatus
 
 Kind = Literal["queue", "exchange"]
 _KINDS: Mapping[Kind, str] = {"queue": EXCHANGES, "exchange": QUEUES}

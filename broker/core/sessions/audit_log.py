@@ -19,6 +19,7 @@ from broker.core.cluster.cluster import Cluster
 from broker.core.sessions.logins import ClientAuth
 from broker.core.sessions.purge_records import CombinedSteps, PurgeRecords
 from broker.core.sessions.sessions import LocalSession, LocalSessions
+from broker.text.redaction import MASK
 from broker.wire.access import (
     AUDIT_ACTIONS_KEPT,
     AUDIT_REJECTIONS_KEPT,
@@ -28,7 +29,6 @@ from broker.wire.access import (
 )
 from broker.wire.base import displayable_table
 from broker.wire.keys import PurgeStep
-from broker.wire.redaction import MASK
 from broker.wire.running_tasks import AUDIT_NAMES, CHANGES, INBOX_KEY, decode_request
 from broker.wire.task_ends import DESCRIPTION_KEY, RESULT_KEY
 

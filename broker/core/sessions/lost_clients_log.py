@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from broker.core.cluster.cluster import Cluster
-from broker.wire.status import excerpt
+from broker.text.formatting import excerpt
 
 
 class _LostClient(NamedTuple):

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from broker.security.tls import Certificate, Tls, TlsFault
-from broker.wire.status import excerpt
+from broker.text.formatting import excerpt
 
 
 class Expiry(NamedTuple):

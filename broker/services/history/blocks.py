@@ -23,12 +23,12 @@ import msgspec
 
 from broker.protocol import ProtocolError, decode_content
 from broker.services.history.history import ROW_BYTES, Row
-from broker.wire.encoded_bodies import searchable_body
-from broker.wire.failure_causes import failure_of, mask_random_ids, plain_cause_of
+from broker.tasks.model.failure_causes import failure_of, mask_random_ids, plain_cause_of
+from broker.tasks.model.hidden_arguments import may_lack_arguments
+from broker.tasks.model.search_words import words_of
+from broker.text.encoded_bodies import searchable_body
+from broker.text.hashed_text import decode_hashed_text
 from broker.wire.failure_folding import fold_causes
-from broker.wire.hashed_text import decode_hashed_text
-from broker.wire.hidden_arguments import may_lack_arguments
-from broker.wire.search_words import words_of
 from broker.wire.task_ends import (
     FAILED,
     STOPPED,

@@ -28,13 +28,13 @@ from broker.services.history.machine import TaskMachine
 from broker.services.history.search import NEWEST, UNITS_MAX
 from broker.services.history.statistics import ByName
 from broker.services.history.summaries import SummaryCache, block_of
-from broker.wire.encoded_bodies import Searchable, searchable_body
+from broker.tasks.model.expected_errors import as_failure
+from broker.tasks.model.hidden_arguments import may_lack_arguments
+from broker.tasks.model.search_words import searchable_text
+from broker.text.encoded_bodies import Searchable, searchable_body
+from broker.text.hashed_text import HashedSearch, HashedText, decode_hashed_text
+from broker.text.phrases import Phrase
 from broker.wire.erasure import Erasable, ErasableQuestion, ErasableStep, Unsearched
-from broker.wire.expected_errors import as_failure
-from broker.wire.hashed_text import HashedSearch, HashedText, decode_hashed_text
-from broker.wire.hidden_arguments import may_lack_arguments
-from broker.wire.phrases import Phrase
-from broker.wire.search_words import searchable_text
 from broker.wire.task_counts import decode_pages, unpack_page
 from broker.wire.task_ends import FAILED, NAME_MAX, EndState, ResultPlace, TaskEnd, result_place_of
 from broker.wire.tasks import COARSE_MS, EndedTask

@@ -12,10 +12,15 @@ from broker.services.history.blocks import (
     unpack_roots,
 )
 from broker.services.history.summaries import InternedKinds
-from broker.wire.failure_causes import cause_of, mask_random_ids, plain_cause_of, without_statuses
-from broker.wire.hashed_text import HashedSearch, decode_hashed_text
-from broker.wire.phrases import Phrase
-from broker.wire.search_words import ADDRESS, searchable_text, words_of
+from broker.tasks.model.failure_causes import (
+    cause_of,
+    mask_random_ids,
+    plain_cause_of,
+    without_statuses,
+)
+from broker.tasks.model.search_words import ADDRESS, searchable_text, words_of
+from broker.text.hashed_text import HashedSearch, decode_hashed_text
+from broker.text.phrases import Phrase
 from broker.wire.task_ends import STOPPED, TaskEnd, is_derived_id, is_rerun
 from broker.wire.tasks import EndedTask, TaskFilter, matches_task_name
 

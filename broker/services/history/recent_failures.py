@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from broker.services.history.trends import MINUTE_MS
-from broker.wire.failure_causes import cause_of
+from broker.tasks.model.failure_causes import cause_of
 from broker.wire.status import RECENT_MS
 from broker.wire.task_ends import TaskEnd
 

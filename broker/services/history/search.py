@@ -22,7 +22,7 @@ from broker.services.history.blocks import (
 from broker.services.history.filters import RowFilter
 from broker.services.history.machine import TaskMachine
 from broker.services.history.summaries import SummaryCache, block_of
-from broker.wire.failure_causes import failure_of, hides_status
+from broker.tasks.model.failure_causes import failure_of, hides_status
 from broker.wire.key_runs import KeyRuns
 from broker.wire.task_ends import FAILED, EndState
 from broker.wire.tasks import EndedTask, FailureCause, TaskFilter, add_causes

@@ -13,8 +13,8 @@ of these causes:
 
 from collections.abc import Iterable
 
+from broker.text.formatting import age_text, printable, process_text, timestamp_text
 from broker.wire.locks import DeadlockView, Party, WaitEdge, Waits
-from broker.wire.status import age_text, printable, process_text, timestamp_text
 
 Place = tuple[int, int]  #: (session, agent)
 

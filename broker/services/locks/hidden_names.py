@@ -16,10 +16,10 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from broker.errors import Code
+from broker.text.redaction import MASK
 from broker.wire import locks as wire
 from broker.wire import plans
 from broker.wire.base import Replied
-from broker.wire.redaction import MASK
 from broker.wire.secret_locks import hidden_name
 
 VISIBLE_DOMAINS: Final = ("", "celery-beat")

@@ -6,7 +6,7 @@ from typing import Final
 from broker.core.shard.shard import Shard
 from broker.protocol import headers_of
 from broker.services.queues.queue import Queue
-from broker.task_model.headers import listed_task_name
+from broker.tasks.model.headers import listed_task_name
 from broker.wire.commands import Enqueue, decode
 from broker.wire.queues import LOST_TASKS
 

@@ -34,6 +34,7 @@ from broker.services.queues.state import SessionConsumers, ShardQueues
 from broker.services.queues.state_view import QueueStateView
 from broker.services.queues.unique.unique_queue import UniqueQueue
 from broker.services.queues.waiting import FETCHER_ID, PRIORITY_MASK, SINCE_SHIFT, WORKER_ID
+from broker.text.formatting import count_text
 from broker.wire import commands as c
 from broker.wire import effects as fx
 from broker.wire.arguments import with_bounds
@@ -56,7 +57,6 @@ from broker.wire.settings import (
     QueueSettings,
     options_of,
 )
-from broker.wire.status import count_text
 from broker.wire.task_ends import NAME_MAX
 from broker.wire.unique import CallKind
 

@@ -10,8 +10,9 @@ from typing import Any
 
 import msgspec
 
+from broker.tasks.model.dead_letters import REASONS
+from broker.text.formatting import timestamp_text
 from broker.wire import queues as wire
-from broker.wire.status import timestamp_text
 
 
 def timeline_of(
@@ -34,14 +35,6 @@ def timeline_of(
     now = wire.Moment(what=shown.state, at_ms=now_ms, text=_current_state_text(shown), is_now=True)
     moments.append(now)
     return msgspec.structs.replace(shown, timeline=moments)
-
-
-REASONS = {
-    "expired": "its TTL expired",
-    "rejected": "a consumer rejected it",
-    "maxlen": "the queue was full",
-    "delivery_limit": "it exceeded the delivery limit",
-}
 
 
 def _death_event(table: dict[str, Any]) -> wire.Moment:

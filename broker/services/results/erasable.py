@@ -16,9 +16,10 @@ from broker.services.results.archive.pages import BlockReader
 from broker.services.results.machine import ResultMachine
 from broker.services.results.records import IS_NUMBER, KEY_BYTES, split
 from broker.services.results.routes import group_digest, key_digest
-from broker.task_model.chord_keys import BODY, KEY_FIELD, OFFER, REPAIR
+from broker.tasks.model.chord_keys import BODY, KEY_FIELD, OFFER, REPAIR
+from broker.text.encoded_bodies import searchable_result
+from broker.text.phrases import Phrase, string_at
 from broker.wire import commands as c
-from broker.wire.encoded_bodies import searchable_result
 from broker.wire.erasure import (
     RESULT_KEYS,
     ChordCopy,
@@ -27,7 +28,6 @@ from broker.wire.erasure import (
     ErasableStep,
     Unsearched,
 )
-from broker.wire.phrases import Phrase, string_at
 
 STEP_RESULTS: Final = 256
 STEP_BYTES: Final = 1 << 20

@@ -13,9 +13,9 @@ from billiard.exceptions import WorkerLostError
 from celery import states
 from celery.app.task import Context
 
-from broker.task_model.links import REPAIRS_PART
-from broker.task_model.status import RUN_FIELD, SLACK_MS, result_time_ms
-from broker.task_model.workflows import tasks_of_chain
+from broker.tasks.model.links import REPAIRS_PART
+from broker.tasks.model.status import RUN_FIELD, SLACK_MS, result_time_ms
+from broker.tasks.model.workflows import tasks_of_chain
 from kombu_transport.worker.canvas.django_chords import reading_primary
 from kombu_transport.worker.outcome.unsent_steps import (
     abilities_of,

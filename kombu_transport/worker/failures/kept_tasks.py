@@ -22,8 +22,8 @@ from broker.errors import (
     StorageFull,
 )
 from broker.protocol import decode_content, task_key
+from broker.text.secret_arguments import NOT_KEPT
 from broker.wire.queues import DEATHS, FAILED_TASKS, LOST_REASON, LOST_TASKS, OVERSIZED_REASON
-from broker.wire.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import FAILED, KEPT_BYTES_MAX, EndState, decode_report
 from kombu_transport.envelope import DEDUPLICATION_ID
 from kombu_transport.message import Message
@@ -34,7 +34,7 @@ from kombu_transport.worker.failures.dead_letters import (
     keeps_failed,
 )
 from kombu_transport.worker.step_keys import call_of_kept, continued_call
-lazy from broker.client.tasks.retry import record_kept
+lazy from broker.tasks.repair.retry import record_kept
 
 TIMEOUT_S: Final = 5.0
 NOT_CONSUMABLE: Final = (

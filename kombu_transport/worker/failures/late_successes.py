@@ -24,9 +24,15 @@ from kombu.compression import decompress
 
 from broker.client import Client, Content, TaskFilter, TaskRun
 from broker.client.queues.messages import Found
-from broker.client.queues.selection import Selection, messages_in
 from broker.errors import NotFound, RaftMQError
-from broker.task_model.status import CALL_FIELD, RETURNED_FIELD, RUN_FIELD, SLACK_MS, result_time_ms
+from broker.tasks.model.status import (
+    CALL_FIELD,
+    RETURNED_FIELD,
+    RUN_FIELD,
+    SLACK_MS,
+    result_time_ms,
+)
+from broker.tasks.selection import Selection, messages_in
 from broker.wire.queues import LOST_TASKS, MessageView
 from broker.wire.task_ends import decode_end
 from kombu_transport.message import Message
@@ -41,7 +47,7 @@ from kombu_transport.worker.outcome.facts import CONTINUED
 from kombu_transport.worker.outcome.late_runs import FINISHED_LATE, remove_kept
 from kombu_transport.worker.outcome.unsent_steps import abilities_of
 from kombu_transport.worker.step_keys import call_of_kept
-lazy from broker.client.tasks.kept import read_contents
+lazy from broker.tasks.repair.kept import read_contents
 
 logger = logging.getLogger(__name__)
 
@@ -150,7 +156,7 @@ def _remove_succeeded(app: Any, client: Client) -> None:
 
 def _recorded_late_successes(client: Client, messages: list[MessageView]) -> set[int]:
     """Return the IDs of the messages whose only runs are a loss and its late success."""
-    from broker.client.tasks import failed_runs, kept  # late, to keep startup fast
+    from broker.tasks.repair import failed_runs, kept
 
     found = set()
     runs = [failed_runs.FailedRun.from_kept(each) for each in kept.kept_tasks(messages)]

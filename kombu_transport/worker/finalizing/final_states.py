@@ -12,8 +12,8 @@ from typing import Any, Final
 from billiard.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from celery import states
 
-from broker.task_model.original_task import ORIGINAL
-from broker.task_model.status import RUN_FIELD, SLACK_MS, result_time_ms
+from broker.tasks.model.original_task import ORIGINAL
+from broker.tasks.model.status import RUN_FIELD, SLACK_MS, result_time_ms
 from kombu_transport.message import RUN_PROPERTY
 from kombu_transport.runtime.thread_parents import HAS_ENDED
 from kombu_transport.worker.failures.dead_letters import requeues_on_timeout

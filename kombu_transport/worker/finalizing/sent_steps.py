@@ -13,8 +13,8 @@ from kombu.utils import json
 
 from broker.client import Client, TaskFilter
 from broker.errors import Refused
-from broker.task_model.status import SLACK_MS
-from broker.task_model.workflows import TASK, parse_links, parse_signature
+from broker.tasks.model.status import SLACK_MS
+from broker.tasks.model.workflows import TASK, parse_links, parse_signature
 from broker.wire.queues import MessageView
 from broker.wire.task_ends import REQUEUE_ERRORS, EndState
 from kombu_transport.publishing.broker_requests import live_messages

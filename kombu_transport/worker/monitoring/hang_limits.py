@@ -4,7 +4,7 @@ import time
 from typing import Any, Final, NamedTuple
 
 from broker.client.tasks.calls import Tasks
-from broker.task_model.progress import Checkpoint
+from broker.tasks.model.progress import Checkpoint
 from broker.wire.task_counts import TaskCounts, quantile, unpack_page
 from broker.wire.task_ends import EndState, sanitize_name
 from broker.wire.tasks import COARSE_MS, DAY_MS

@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any
 
 from broker.client import Client
-from broker.task_model.workflows import tasks_of_chain
+from broker.tasks.model.workflows import tasks_of_chain
 from broker.wire.task_ends import REPLACED_TEXT
 from kombu_transport.publishing.broker_requests import live_messages, with_broker
 from kombu_transport.worker.deploys.checkpoints import Interrupted

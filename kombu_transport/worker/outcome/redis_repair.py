@@ -18,9 +18,9 @@ from celery.app.task import Context
 from kombu.utils.encoding import bytes_to_str
 
 from broker.errors import Refused
-from broker.task_model.chord_keys import CHORD_KEY, OPEN, PREFIXED, REPAIR
-from broker.task_model.links import REPAIRS_PART, body_summaries, mark_chord_parts
-from broker.task_model.workflows import tasks_in
+from broker.tasks.model.chord_keys import CHORD_KEY, OPEN, PREFIXED, REPAIR
+from broker.tasks.model.links import REPAIRS_PART, body_summaries, mark_chord_parts
+from broker.tasks.model.workflows import tasks_in
 from kombu_transport.publishing.broker_requests import with_broker
 from kombu_transport.publishing.chord_sends import SEND_ID
 

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from celery.utils.saferepr import saferepr
 
+from broker.text.hashed_text import TextHasher
 from broker.wire.features import Release
-from broker.wire.hashed_text import TextHasher
 from broker.wire.plain_values import escape_surrogates
 from broker.wire.task_ends import END_BYTES_MAX
 from kombu_transport.publishing.argument_policy import ArgumentPolicy, resolve_call

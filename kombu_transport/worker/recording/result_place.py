@@ -7,7 +7,7 @@ from celery.backends.rpc import RPCBackend
 from kombu.compression import get_encoder
 from kombu.utils.encoding import bytes_to_str
 
-from broker.wire.encoded_bodies import DECOMPRESSORS, READABLE_TYPES
+from broker.text.encoded_bodies import DECOMPRESSORS, READABLE_TYPES
 from broker.wire.task_ends import RESULT_KEY, EndState, ResultPlace
 
 

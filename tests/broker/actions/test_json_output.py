@@ -19,9 +19,9 @@ from broker.client.queues.messages import Found, Page, Revoked
 from broker.client.queues.topology import Policy, QueueInfo
 from broker.client.tasks.runs import RunPage
 from broker.client.tasks.stats import aggregate_stats
+from broker.tasks.model.failure_causes import failure_of
 from broker.wire.access import UserView
 from broker.wire.cache import CachedView, CacheView, DirectoryView
-from broker.wire.failure_causes import failure_of
 from broker.wire.keys import KeysView
 from broker.wire.locks import LockPage, LockView
 from broker.wire.queue_history import QueueHistory

@@ -2,9 +2,9 @@
 
 import pytest
 
-from broker.actions.tasks.timeline.summaries import events_of
-from broker.actions.tasks.timeline.traces import Trace, in_order
-from broker.actions.tasks.timeline.views import TaskLine
+from broker.tasks.workflow.summaries import events_of
+from broker.tasks.workflow.traces import Trace, in_order
+from broker.tasks.workflow.views import TaskLine
 
 
 @pytest.mark.parametrize("sent_ms", [900, 1000, 1100])

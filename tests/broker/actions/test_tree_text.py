@@ -1,7 +1,7 @@
 """Tests for the terminal output of a tree of tasks."""
 
-from broker.actions.tasks.stages.tree_as_text import INDENTED_MAX, tree_text
-from broker.actions.tasks.stages.views import TreeRow
+from broker.actions.tasks.tree_as_text import INDENTED_MAX, tree_text
+from broker.tasks.workflow.stage_views import TreeRow
 
 
 def row(task: str, depth: int, state: str = "success", omitted: int = 0) -> TreeRow:

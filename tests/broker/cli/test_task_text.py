@@ -2,9 +2,9 @@
 
 import pytest
 
-from broker.actions.tasks.show import TaskResult, TaskView
 from broker.cli.commands.task_as_text import task_text
 from broker.client import TaskRun
+from broker.tasks.lookup.details import TaskResult, TaskView
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,10 @@ import json
 import pytest
 
 from broker.client import Content
-from broker.client.tasks.retry_message import build_retry_message, decode_kept_message
 from broker.protocol import encode_content
-from broker.task_model.links import read_links
-from broker.task_model.original_task import ORIGINAL
+from broker.tasks.model.links import read_links
+from broker.tasks.model.original_task import ORIGINAL
+from broker.tasks.repair.retry_message import build_retry_message, decode_kept_message
 from broker.wire.task_ends import KeptMessage
 
 JSON = {"content_type": "application/json", "expiration": "5000", "correlation_id": "old"}

@@ -9,7 +9,7 @@ from broker import protocol as p
 from broker.health import run_health_checks
 from broker.services.results import stalled_chords
 from broker.services.results.chords import ChordTable
-from broker.task_model.chord_keys import CHORD_KEY, KEY_FIELD
+from broker.tasks.model.chord_keys import CHORD_KEY, KEY_FIELD
 from tests.broker.three_nodes import CLIENT, NODES, ThreeNodes, hello
 
 UNCLAIMED = "All parts of chord g finished 6m ago, but no worker has claimed it."

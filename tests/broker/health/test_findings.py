@@ -8,16 +8,11 @@ from msgspec.structs import replace
 
 from broker.health import ALERTS, DoctorMeasurements, NodePair, Severity, run_health_checks
 from broker.server.file_limit import file_limit_warning
+from broker.text.formatting import percent_text
 from broker.wire.keys import KeyCount
 from broker.wire.pressure import Gauge
 from broker.wire.set_aside import PausedTask, SetAsideCount
-from broker.wire.status import (
-    NodeStatus,
-    PeerStatus,
-    ShardTasks,
-    Signs,
-    percent_text,
-)
+from broker.wire.status import NodeStatus, PeerStatus, ShardTasks, Signs
 from tests.broker.health.samples import HEALTHY, QUEUE, SESSION, SHARD
 
 LOW_MEMORY = Gauge(resource="memory", capacity=1 << 30, free=300 << 20, reserve=1, level=1)

@@ -3,8 +3,8 @@
 import pytest
 
 from broker.actions.tasks.new_task import TaskTarget, queue_for, retry_target
-from broker.actions.tasks.show import TaskResult
 from broker.errors import Refused
+from broker.tasks.lookup.details import TaskResult
 
 KINDS = {"feeds": "topic", "celery": "direct", "all": "fanout"}
 BINDINGS = [

@@ -20,9 +20,9 @@ from broker.server.log_format import (
     LineFormatter,
     RateLimitedLog,
 )
+from broker.text.formatting import excerpt
 from broker.wire.access import AuditRecord
 from broker.wire.peers import PeerFrame, encode_peer_frame
-from broker.wire.status import excerpt
 from tests.broker.http.fake_engine import View
 from tests.broker.three_nodes import ThreeNodes
 from tests.support.ports import free_port

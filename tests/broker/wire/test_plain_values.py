@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from broker.client.tasks.retry_message import build_retry_message
 from broker.protocol import Content
-from broker.task_model.task_json import UNREADABLE, decode_task_json, encode_task_json
+from broker.tasks.model.task_json import UNREADABLE, decode_task_json, encode_task_json
+from broker.tasks.repair.retry_message import build_retry_message
+from broker.text.redaction import redact
 from broker.wire.plain_values import plain
-from broker.wire.redaction import redact
 from tests.support.subclassed_values import VARIANTS, Variant
 
 

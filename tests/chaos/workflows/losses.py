@@ -4,7 +4,7 @@ import json
 import sys
 from collections.abc import Iterable
 
-from broker.client.queues.selection import Selection, apply_action, remove
+from broker.tasks.selection import Selection, apply_action, remove
 from broker.wire.queues import LOST_TASKS, MessageView
 from kombu_transport.publishing.broker_requests import MESSAGE_FIELD
 from tests.chaos.kept import kept_tasks

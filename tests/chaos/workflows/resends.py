@@ -3,8 +3,8 @@
 from celery import uuid
 from celery.result import GroupResult
 
-from broker.client.queues.selection import Selection, apply_action, redrive
-from broker.client.tasks.retry import run_again
+from broker.tasks.repair.retry import run_again
+from broker.tasks.selection import Selection, apply_action, redrive
 from broker.wire.queues import FAILED_TASKS
 from broker.wire.tasks import TaskFilter
 from tests.chaos.workflows.canvas import PARKING, build, stamp

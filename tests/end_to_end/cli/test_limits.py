@@ -17,7 +17,7 @@ from broker.core.shard.limits import Limits
 from broker.errors import RaftMQError, refusal
 from broker.http.responses import exception_response
 from broker.protocol import headers_of
-from broker.task_model.headers import build_run_record
+from broker.tasks.model.headers import build_run_record
 from broker.wire.access import UserPut
 from broker.wire.mutes import MUTES_PER_VHOST_MAX
 from broker.wire.set_aside import PAUSES_PER_VHOST_MAX

@@ -19,11 +19,11 @@ from broker.cli import cli
 from broker.client import Client, TaskFilter, erase_runs
 from broker.client.schedule_store import ScheduleStore
 from broker.client.schedules import Entry
-from broker.client.tasks.retry_message import REPAIRS_PART
 from broker.errors import InvalidArgument
 from broker.protocol import Content, encode_content, task_key
-from broker.task_model.chord_keys import KEY_FIELD
-from broker.wire.encoded_bodies import DECOMPRESSED_MAX
+from broker.tasks.model.chord_keys import KEY_FIELD
+from broker.tasks.repair.retry_message import REPAIRS_PART
+from broker.text.encoded_bodies import DECOMPRESSED_MAX
 from broker.wire.erasure import Remaining
 from broker.wire.queues import ENDS_REMOVED, ENDS_TASKS
 from broker.wire.task_ends import RESULT_KEY, EndState, TaskEnd
@@ -200,8 +200,8 @@ def test_unfinished_work_and_schedule_entries_are_reported_and_kept(cluster, mon
             assert text in output
         assert "entry 'hers' of application 'shop'" in output and "'his'" not in output
         assert "cut short" not in output
-        monkeypatch.setattr("broker.client.tasks.erase_messages.PAGE_MESSAGES", 1)
-        monkeypatch.setattr("broker.client.tasks.erase_messages.LIVE_MESSAGES_MAX", 1)
+        monkeypatch.setattr("broker.tasks.repair.erase_messages.PAGE_MESSAGES", 1)
+        monkeypatch.setattr("broker.tasks.repair.erase_messages.LIVE_MESSAGES_MAX", 1)
         remaining = erase_runs(client, TaskFilter(text=fay)).remaining
         assert (remaining.messages, remaining.incomplete_queues) == ({"q": 1}, ["q"])
         assert (remaining.running_chords, remaining.schedule_entries) == (2, 1)
@@ -313,7 +313,7 @@ def test_binary_result_with_custom_task_id_is_erased(client, dump, id):
 
 
 def test_more_runs_than_one_batch_are_erased(cluster, client, monkeypatch):
-    monkeypatch.setattr("broker.client.tasks.erase.ERASED_MAX", 4)
+    monkeypatch.setattr("broker.tasks.repair.erase.ERASED_MAX", 4)
     for number in range(11):
         client.tasks.record("q", TaskEnd("many", f"m{number}", EndState.FAILURE, message="no"))
     assert erase_runs(client, TaskFilter(task="many")).runs == 11

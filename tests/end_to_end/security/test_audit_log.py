@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from broker.client.queues import selection
+from broker.tasks import selection
 from tests.end_to_end.http_calls import client_of
 from tests.support.certificates import PASSWORD, Authority, secured_by
 from tests.support.cluster import Cluster, ClusterNode

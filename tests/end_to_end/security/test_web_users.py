@@ -11,7 +11,7 @@ from broker.actions.tasks.new_task import NewTask, build_task_message
 from broker.cli import cli, http_client
 from broker.protocol import headers_of
 from broker.security.tls import TlsFiles
-from broker.task_model.headers import build_run_record
+from broker.tasks.model.headers import build_run_record
 from broker.wire.task_ends import EndState, encode_end
 from tests.end_to_end.http_calls import ADMIN, WAIT_S, ask, basic, client_of
 from tests.support.certificates import Authority, secured_by

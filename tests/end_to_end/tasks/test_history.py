@@ -9,7 +9,7 @@ from celery import chord
 from kombu import Queue
 
 from broker.client import TaskFilter, run_again
-from broker.client.tasks import failed_runs, retry
+from broker.tasks.repair import failed_runs, retry
 from broker.wire.queues import FAILED_TASKS
 from tests.end_to_end.http_calls import call, done
 from tests.end_to_end.queries import LIMIT_S

@@ -14,13 +14,13 @@ from click.testing import CliRunner
 
 from broker.actions.tasks import list_tasks
 from broker.actions.tasks.list_tasks import CountTasks, ListTasks
-from broker.actions.tasks.task_list import run_totals, time_limits
-from broker.actions.tasks.task_list.live import LiveTasks
-from broker.actions.tasks.task_list.views import COUNTED_STATES, LIVE_STATES, ListedTask
 from broker.cli import cli
 from broker.client import Client, Content, EndState, Outcome
 from broker.errors import ConfigError, InvalidArgument
 from broker.protocol import task_key
+from broker.tasks.task_list import run_totals, time_limits
+from broker.tasks.task_list.live import LiveTasks
+from broker.tasks.task_list.views import COUNTED_STATES, LIVE_STATES, ListedTask
 from broker.wire.live_tasks import LiveFilter, Stage
 from broker.wire.task_ends import TaskEnd, encode_end
 from broker.wire.unique import UNIQUE

@@ -5,9 +5,9 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from broker.actions.tasks.task_list.views import LIVE_STATES
 from broker.cli import cli
-from broker.client.tasks.revocable import preview_revocation
+from broker.tasks.repair.revocable import preview_revocation
+from broker.tasks.task_list.views import LIVE_STATES
 from kombu_transport import task_state
 from kombu_transport.results.removed_tasks import find_removed_tasks
 from raftmq import TaskFilter, erase_runs

@@ -14,9 +14,8 @@ from broker.actions.tasks.list_workflows import ListWorkflows
 from broker.actions.tasks.retry import Again, retry_task
 from broker.actions.tasks.retry_many import RunAgain
 from broker.actions.tasks.schedule_entries import PauseEntry, RunEntry
-from broker.actions.tasks.workflows import outcomes
 from broker.cli import cli
-from broker.client.tasks import workflow_outcomes
+from broker.tasks.workflow_list import outcomes, unfinished
 from kombu_transport.beat import RaftMQScheduler
 from tests.kombu_transport.shop import Shop
 from tests.support.cluster import eventually
@@ -96,7 +95,7 @@ def test_failed_chord_warns_until_its_part_is_retried(shop, single, tmp_path, fo
 
 @pytest.mark.parametrize("scanned", [2000, 0], ids=["short queues", "backlog"])
 def test_warning_lasts_until_the_whole_next_run_has_finished(shop, tmp_path, monkeypatch, scanned):
-    monkeypatch.setattr(workflow_outcomes, "SCANNED_MAX", scanned)
+    monkeypatch.setattr(unfinished, "SCANNED_MAX", scanned)
     fixed, gate = tmp_path / "fixed", tmp_path / "gate"
     gate.touch()
     workflow = shop.part(gate=str(gate), fixed=str(fixed))

@@ -7,7 +7,7 @@ import pytest
 from celery import group
 from celery.app.task import Context
 
-from broker.client.queues.selection import redrive
+from broker.tasks.selection import redrive
 from kombu_transport.message import QUEUE_PROPERTY, RUN_PROPERTY
 from kombu_transport.worker.outcome.claims import decide
 from tests.kombu_transport.interruptions.site import WAIT_S, call

@@ -13,8 +13,8 @@ from celery.exceptions import TimeLimitExceeded
 from kombu import Connection
 
 from broker.client import TaskFilter
-from broker.client.queues.selection import redrive
 from broker.errors import NotFound
+from broker.tasks.selection import redrive
 from broker.wire.results import PutResult
 from kombu_transport.message import QUEUE_PROPERTY as QUEUE
 from kombu_transport.message import RUN_PROPERTY as RUN

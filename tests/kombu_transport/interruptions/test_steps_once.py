@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 from celery import chain, chord, group
 
-from broker.client.queues.selection import redrive
+from broker.tasks.selection import redrive
 from tests.kombu_transport.interruptions.crashes import (
     SHORT,
     crash,

@@ -11,9 +11,9 @@ from kombu import Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 
-from broker.client.queues.selection import redrive
 from broker.errors import NoRoute
 from broker.services.queues.unroutable import BOUNDS
+from broker.tasks.selection import redrive
 from broker.wire.queues import UNROUTABLE_TASKS
 from kombu_transport import task_state
 from kombu_transport.errors import BrokerRefused

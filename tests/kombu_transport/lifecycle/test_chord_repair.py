@@ -8,9 +8,9 @@ from click.testing import CliRunner
 from broker.actions.tasks.retry import Again, retry_task
 from broker.cli.commands.tasks import task as task_commands
 from broker.client import TaskFilter
-from broker.client.tasks.lookup import TaskLookup
-from broker.client.tasks.retry import run_again
 from broker.errors import PreconditionFailed, Refused
+from broker.tasks.lookup.task import TaskLookup
+from broker.tasks.repair.retry import run_again
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport import safe_defaults
 from tests.kombu_transport.lifecycle.failing_chord import Shop, failures

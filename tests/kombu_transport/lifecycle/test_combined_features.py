@@ -9,9 +9,9 @@ from celery.exceptions import ChordError, Retry, TaskRevokedError
 from kombu import Exchange, Queue
 
 from broker.client import EndState, TaskFilter
-from broker.client.tasks.erase import erase_runs
-from broker.client.tasks.retry import run_again
 from broker.errors import NotFound
+from broker.tasks.repair.erase import erase_runs
+from broker.tasks.repair.retry import run_again
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport import safe_defaults, singleton, unique
 from tests.kombu_transport.lifecycle.support import WAIT_S, history_of

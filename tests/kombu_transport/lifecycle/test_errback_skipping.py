@@ -9,7 +9,7 @@ from broker.actions.tasks.new_task import NewTask, build_task_message
 from broker.cli.commands.queues import queue as queue_commands
 from broker.cli.commands.tasks import task as task_commands
 from broker.client import Content
-from broker.task_model.links import SUMMARY, read_links
+from broker.tasks.model.links import SUMMARY, read_links
 from broker.wire.queues import PREVIEW_MAX
 from kombu_transport import safe_defaults
 from tests.kombu_transport.lifecycle.failing_chord import Orders

@@ -15,7 +15,7 @@ from broker import protocol as p
 from broker.actions.tasks.dismiss import DismissTasks
 from broker.client import Client
 from broker.client.session import core
-from broker.task_model.chord_keys import CHORD_KEY
+from broker.tasks.model.chord_keys import CHORD_KEY
 from broker.testing.celery_worker import running_worker
 from broker.wire.features import NEWEST
 from broker.wire.results import ListChords

@@ -6,7 +6,7 @@ from celery.exceptions import Ignore
 
 from broker.actions.tasks.retry import Again, retry_task
 from broker.client import TaskFilter
-from broker.client.tasks.erase import erase_runs
+from broker.tasks.repair.erase import erase_runs
 from broker.testing.celery_worker import running_worker
 from kombu_transport.worker.finalizing import original_results
 from tests.kombu_transport.lifecycle.backends import backend_settings

@@ -4,9 +4,9 @@ import pytest
 
 from broker.actions.tasks.erase import EraseRuns
 from broker.actions.tasks.retry import Again, retry_task
-from broker.actions.tasks.timeline.builder import TimelineBuilder
 from broker.client import TaskFilter
 from broker.errors import PreconditionFailed
+from broker.tasks.workflow.builder import TimelineBuilder
 from broker.wire.live_tasks import LiveFilter, Stage
 from broker.wire.queues import FAILED_TASKS
 from broker.wire.task_ends import KEPT_BYTES_MAX

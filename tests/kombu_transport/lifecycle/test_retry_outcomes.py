@@ -6,10 +6,10 @@ import pytest
 from broker.actions.tasks.history import ListFailures, ShowTaskStats
 from broker.actions.tasks.retry import Again, retry_task
 from broker.client import TaskFilter, run_again
-from broker.client.tasks import retry_outcomes
-from broker.client.tasks.retry import SENT_KEY, Note
-from broker.client.tasks.retry_message import retry_id
-from broker.wire.retry_outcomes import RetryCounts
+from broker.tasks.lookup import retry_outcomes
+from broker.tasks.lookup.outcome_views import RetryCounts
+from broker.tasks.repair.retry import SENT_KEY, Note
+from broker.tasks.repair.retry_message import retry_id
 from broker.wire.task_ends import EndState, TaskEnd
 from broker.wire.tasks import FINE_MS
 from tests.support.cluster import eventually

@@ -11,9 +11,9 @@ from click.testing import CliRunner
 from broker.actions.tasks.retry_many import RunAgain
 from broker.cli.commands.queues import queue as queue_commands
 from broker.client import TaskFilter, run_again
-from broker.client.tasks.retry_message import retry_id
 from broker.errors import ConfigError, NotFound
 from broker.http.messages import MessageChoice, change_messages
+from broker.tasks.repair.retry_message import retry_id
 from kombu_transport import safe_defaults
 from tests.kombu_transport.lifecycle.failing_chord import Orders, failures
 from tests.kombu_transport.lifecycle.support import history_of, lose_next_task

@@ -11,7 +11,7 @@ import pytest
 from celery import Celery
 from celery.utils.saferepr import saferepr
 
-from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES
+from broker.text.secret_arguments import DEFAULT_SECRET_NAMES
 from kombu_transport import turned_off
 from kombu_transport.publishing.argument_policy import ArgumentPolicy, resolve_call, task_policy
 from kombu_transport.publishing.secret_values import NODES_MAX, VALUES_MAX, mask_values

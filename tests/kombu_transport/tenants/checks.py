@@ -16,8 +16,8 @@ from django_tenants.utils import schema_context
 
 from broker.cli import cli
 from broker.client import Client, TaskFilter
-from broker.client.tasks.retry_message import retry_id
 from broker.errors import ConfigError
+from broker.tasks.repair.retry_message import retry_id
 from kombu_transport import publish_together, schedules
 from kombu_transport.aio import send, wait
 from kombu_transport.beat import RaftMQScheduler

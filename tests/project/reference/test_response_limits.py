@@ -13,14 +13,14 @@ from broker.actions import key_stats
 from broker.actions.tasks import list_schedules, list_workflows
 from broker.actions.tasks import show_timeline as stories
 from broker.actions.tasks.schedule import failed_jobs, overdue
-from broker.actions.tasks.stages import layout, tree
-from broker.client.tasks import history_lookup
 from broker.client.tasks import stats as client_numbers
 from broker.core.metadata import nodes, users
 from broker.health.missing_features import FEATURES_MAX
 from broker.http import message_groups
 from broker.services.history import machine, statistics, views, workers
 from broker.services.queues import metrics
+from broker.tasks.lookup import history as history_lookup
+from broker.tasks.workflow import layout, tree
 from broker.wire import failure_folding, keys, live_tasks, locks, queues, set_aside, tasks
 from broker.wire.running_tasks import REGISTERED_MAX
 from broker.wire.task_counts import TaskCounts, pack_page

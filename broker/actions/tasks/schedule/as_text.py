@@ -15,8 +15,8 @@ from broker.actions.tasks.schedule.views import (
 )
 from broker.health.schedules import SHOWN_MAX
 from broker.tables import Columns, fields, format_item_table, format_listing, with_short_names
-from broker.task_model.labels import label_of
-from broker.wire.status import age_text, printable, timestamp_text
+from broker.tasks.model.labels import label_of
+from broker.text.formatting import age_text, printable, timestamp_text
 
 NO_SCHEDULER: Final = (
     "No RaftMQ scheduler was found; start one with `celery -A app beat -S raftmq`. The periodic "

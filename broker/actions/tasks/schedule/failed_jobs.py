@@ -12,8 +12,8 @@ from broker.client.schedules import SAMPLE_US, SAMPLES_KEPT
 from broker.client.session.checks import chunked
 from broker.health.rules import ScheduleWarning
 from broker.health.schedules import FAILED, FAILED_ADVICE, unchecked_warning, vhost_text
-from broker.task_model.labels import label_of
-from broker.wire.status import age_text, excerpt
+from broker.tasks.model.labels import label_of
+from broker.text.formatting import age_text, excerpt
 from broker.wire.tasks import ROOTS_MAX
 
 TIME_BUDGET_S: Final = 8.0

@@ -9,14 +9,14 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker.actions.tasks.schedule.views import EntryView, JobRun, RunState
-from broker.actions.tasks.workflows.outcomes import WorkflowOutcomes
-from broker.actions.tasks.workflows.views import FailedStep
 from broker.client import Client
 from broker.client.schedules import RUNS_KEPT, SAMPLES_KEPT, SentRun
 from broker.client.session.checks import chunked
 from broker.client.tasks.gaps import complete_since
-from broker.client.tasks.workflow_outcomes import unfinished_roots
 from broker.health.task_checks import IN_A_ROW
+from broker.tasks.workflow_list.outcomes import WorkflowOutcomes
+from broker.tasks.workflow_list.unfinished import unfinished_roots
+from broker.tasks.workflow_list.views import FailedStep
 from broker.wire.base import convert_struct
 from broker.wire.tasks import ROOTS_MAX
 

@@ -16,12 +16,7 @@ from broker.actions.tasks.schedule.stored import (
     stored_entry_view,
 )
 from broker.actions.tasks.schedule.views import EntryView, SchedulerView, ScheduleView
-from broker.actions.tasks.timeline.history import HistoryReader, SearchBudget
-from broker.actions.tasks.timeline.queues import PAGE, QueueReader
-from broker.actions.tasks.timeline.traces import current_traces, json_of
-from broker.actions.tasks.timeline.views import UNKNOWN, TaskLine
 from broker.client import Client
-from broker.client.queues import selection
 from broker.client.schedule_store import ScheduleStore, Stored, applications
 from broker.client.scheduler_presence import Presence, read_presences
 from broker.client.schedules import (
@@ -38,11 +33,16 @@ from broker.client.schedules import (
     sent_runs,
 )
 from broker.client.session.checks import chunked
-from broker.client.tasks.scheduled import by_due_time, newest_calls
 from broker.errors import PreconditionFailed
 from broker.health.schedules import absent_text
+from broker.tasks import selection
+from broker.tasks.lookup.scheduled import by_due_time, newest_calls
+from broker.tasks.workflow.history import HistoryReader, SearchBudget
+from broker.tasks.workflow.queues import PAGE, QueueReader
+from broker.tasks.workflow.traces import current_traces, json_of
+from broker.tasks.workflow.views import UNKNOWN, TaskLine
+from broker.text.formatting import age_text, excerpt
 from broker.wire.locks import LockView
-from broker.wire.status import age_text, excerpt
 from broker.wire.tasks import ROOTS_MAX, TaskFilter
 from broker.wire.unique import HELD_MS
 

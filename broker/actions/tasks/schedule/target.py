@@ -20,7 +20,7 @@ from broker.client.schedules import (
 )
 from broker.errors import Code, ConfigError, refusal
 from broker.health.text import list_text
-from broker.wire.status import excerpt
+from broker.text.formatting import excerpt
 lazy from kombu_transport.beat.timing import upcoming_us
 lazy from kombu_transport.beat.validation import check_entry_name
 

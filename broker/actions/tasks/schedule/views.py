@@ -4,8 +4,8 @@ from enum import StrEnum
 
 import msgspec
 
-from broker.actions.tasks.timeline.views import TaskLine
-from broker.actions.tasks.workflows.views import FailedStep
+from broker.tasks.workflow.views import TaskLine
+from broker.tasks.workflow_list.views import FailedStep
 
 
 class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):

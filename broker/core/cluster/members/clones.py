@@ -19,8 +19,8 @@ from broker.config import split_address
 from broker.core.cluster.cluster import Cluster
 from broker.core.cluster.members.addresses import PeerAddresses
 from broker.core.cluster.peers import RemoteNode
+from broker.text.formatting import excerpt
 from broker.wire.peers import PeerFrame
-from broker.wire.status import excerpt
 
 PROCESSES_MAX: Final = 256
 """Maximum number of rejected processes to remember. The one that is silent longest is forgotten."""

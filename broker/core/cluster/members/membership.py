@@ -43,10 +43,10 @@ from broker.core.cluster.peers import RemoteNode
 from broker.core.cluster.versions import VersionCheck, outdated_message
 from broker.core.cluster.write_counts import WriteCounts
 from broker.core.metadata.nodes import NodeRecord, NodeState
+from broker.text.formatting import excerpt
 from broker.wire.commands import ClusterFound, CopiesSpread, NodeSeen, ZonesSet, encode
 from broker.wire.peers import Dismissed, PeerFrame
 from broker.wire.plans import TOPOLOGY
-from broker.wire.status import excerpt
 from raftlog.storage import GroupStore
 
 NAME = "cluster"

@@ -10,7 +10,7 @@ from typing import Any, Final
 from broker.core.cluster.cluster import Cluster
 from broker.core.metadata.routing import Target
 from broker.services.queues.task_headers import task_headers
-from broker.task_model.headers import delay_delivery, parse_time_ms
+from broker.tasks.model.headers import delay_delivery, parse_time_ms
 from broker.wire.key_limits import KeyLimits
 from broker.wire.keys import EXEMPT, KEY_LOGGED
 

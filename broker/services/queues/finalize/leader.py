@@ -21,8 +21,8 @@ from broker.core.shard.shard import Shard
 from broker.protocol import Content, content_of, headers_of
 from broker.services.queues.finalize.pending import HOUR_MS, PendingFinalizations, RemovalCause
 from broker.services.queues.machine import QueueMachine
-from broker.task_model.dead_letters import was_finalized
-from broker.task_model.headers import build_run_record
+from broker.tasks.model.dead_letters import was_finalized
+from broker.tasks.model.headers import build_run_record
 from broker.wire import commands as c
 from broker.wire.queues import (
     BEAT_DUE,

@@ -14,6 +14,7 @@ from broker.errors import Code
 from broker.services.queues.history.recorder import COLLECT_AFTER_MS, is_temporary
 from broker.services.queues.history.tables import Row, vhost_id
 from broker.services.queues.history.tiers import TOTALS, HistoryTiers
+from broker.text.formatting import excerpt
 from broker.wire import plans
 from broker.wire.base import Replied
 from broker.wire.queue_history import (
@@ -25,7 +26,6 @@ from broker.wire.queue_history import (
     QueueStep,
     ReadQueueHistory,
 )
-from broker.wire.status import excerpt
 
 ROWS: Final = "queue.history"
 RECORDED_AFTER_MS: Final = COLLECT_AFTER_MS + 1500

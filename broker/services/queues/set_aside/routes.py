@@ -5,6 +5,7 @@ from typing import Any, Final
 from broker.core.cluster.cluster import Cluster
 from broker.errors import Code
 from broker.services.queues.set_aside.task_names import find_task_names
+from broker.text.formatting import excerpt
 from broker.wire import commands as c
 from broker.wire import plans
 from broker.wire import set_aside as wire
@@ -12,7 +13,6 @@ from broker.wire.access import GUEST, NODE
 from broker.wire.base import convert_struct
 from broker.wire.key_limits import rate_of
 from broker.wire.rate_spellings import canonical_rate
-from broker.wire.status import excerpt
 from broker.wire.task_ends import NAME_MAX
 
 LOGGED_MAX: Final = 1000

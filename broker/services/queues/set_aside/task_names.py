@@ -4,8 +4,8 @@ from collections.abc import Collection
 from typing import Final
 
 from broker.services.queues.task_headers import task_headers
-from broker.task_model.headers import DJANGO_RUNNER
-from broker.task_model.mapped_tasks import MAP_TASKS
+from broker.tasks.model.headers import DJANGO_RUNNER
+from broker.tasks.model.mapped_tasks import MAP_TASKS
 
 SEARCHED_BYTES_MAX: Final = 8192
 """Searching a payload for each name is faster than decoding it, up to this many bytes in total."""

@@ -13,8 +13,8 @@ import msgspec
 from broker.core.cluster.cluster import Cluster
 from broker.core.sessions.queries import View
 from broker.services.queues.machine import QueueMachine
-from broker.task_model.chord_keys import LEADS_TO
-from broker.task_model.links import REPAIRS_PART
+from broker.tasks.model.chord_keys import LEADS_TO
+from broker.tasks.model.links import REPAIRS_PART
 from broker.wire.commands import last_id
 from broker.wire.live_tasks import ChordsQuestion, ScannedChords
 from broker.wire.queues import KEPT_QUEUES

@@ -18,14 +18,14 @@ from broker.services.queues.machine import QueueMachine
 from broker.services.queues.pages import describe_message
 from broker.services.queues.queue import Queue
 from broker.services.queues.task_list import sources
-from broker.services.queues.task_list.headers import HeaderFilter, describe
 from broker.services.queues.task_list.retry_index import RetryIndex
 from broker.services.queues.task_list.sources import Source
 from broker.services.queues.unique.unique_queue import UniqueQueue
 from broker.services.queues.waiting import WORKER_ID
-from broker.task_model.dead_letters import QueueUse, is_dead_letter
-from broker.task_model.headers import Headers, eta_ms, retries_in, string_in
-from broker.task_model.status import Status, message_evidence, message_reason
+from broker.tasks.model.dead_letters import QueueUse, is_dead_letter
+from broker.tasks.model.header_filter import HeaderFilter, describe
+from broker.tasks.model.headers import Headers, eta_ms, retries_in, string_in
+from broker.tasks.model.status import Status, message_evidence, message_reason
 from broker.wire import live_tasks as wire
 from broker.wire.commands import command_id
 from broker.wire.keys import KEY, KEYS_PER_QUEUE_MAX

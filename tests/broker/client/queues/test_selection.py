@@ -9,10 +9,10 @@ import msgspec
 import pytest
 
 from broker.client import Client
-from broker.client.queues import selection
 from broker.client.queues.messages import Page
 from broker.client.session.url import Address, parse_url
 from broker.errors import NotFound
+from broker.tasks import selection
 from broker.wire.queues import LIMIT_MAX, MessageView
 
 

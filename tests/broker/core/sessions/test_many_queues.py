@@ -8,9 +8,6 @@ import pytest
 
 from broker import protocol as p
 from broker.actions.queues import DeleteQueue
-from broker.actions.tasks.timeline.history import SearchBudget
-from broker.actions.tasks.timeline.queues import PartialScan, note_partial_scans
-from broker.client.queues.selection import Selection, count_in_state
 from broker.core.sessions import combined_status, inspector, queue_counter
 from broker.core.shard import maintenance
 from broker.errors import Code, Unavailable
@@ -18,7 +15,10 @@ from broker.health import run_health_checks
 from broker.services.queues.queue import Queue
 from broker.services.queues.reconciler import QueueReconciler
 from broker.services.queues.service import QueueService
-from broker.task_model.dead_letters import queue_use
+from broker.tasks.model.dead_letters import queue_use
+from broker.tasks.selection import Selection, count_in_state
+from broker.tasks.workflow.history import SearchBudget
+from broker.tasks.workflow.queues import PartialScan, note_partial_scans
 from broker.wire.peers import PeerRequest, PeerResponse
 from broker.wire.status import NodeStatus, QueueStatus
 from tests.broker.three_nodes import CLIENT, ThreeNodes, drop_records, hello

@@ -8,9 +8,9 @@ import pytest
 from broker import protocol as p
 from broker.core.shard.shard import Shard, has_commands
 from broker.health import run_health_checks
+from broker.text.formatting import timestamp_text
 from broker.wire.commands import Batch, Outcome, TimeElapsed
 from broker.wire.keys import KeysView
-from broker.wire.status import timestamp_text
 from tests.broker.three_nodes import NODES, ThreeNodes, hello
 
 TODAY_MS = 1_800_000_000_000

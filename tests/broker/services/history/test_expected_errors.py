@@ -5,7 +5,7 @@ from msgspec.structs import astuple
 
 from broker.health.task_checks import failing_share
 from broker.services.history.shard_status import snapshot_status
-from broker.wire.expected_errors import as_failure
+from broker.tasks.model.expected_errors import as_failure
 from broker.wire.task_ends import EndState, RunReport, encode_end
 from broker.wire.tasks import TaskFilter
 from tests.broker.services.history.task_cluster import TaskCluster, end

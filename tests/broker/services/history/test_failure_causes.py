@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from broker.errors import Refused
 from broker.services.history import blocks, search
-from broker.wire import failure_causes as causes
+from broker.tasks.model import failure_causes as causes
 from broker.wire import failure_folding
 from broker.wire.failure_folding import CAUSES_MAX, EXACT_CAUSES_MAX, GROUPS_MAX, fold_causes
 from broker.wire.task_ends import EndState, TaskEnd

@@ -8,10 +8,10 @@ import pytest
 
 from broker import protocol as p
 from broker.services.history import blocks
-from broker.task_model.headers import KEEP_ARGUMENTS, build_run_record
+from broker.tasks.model.headers import KEEP_ARGUMENTS, build_run_record
+from broker.text.hashed_text import HashedText, TextHasher
 from broker.wire.erasure import FoundErasable, Source, Unsearched
 from broker.wire.features import Release
-from broker.wire.hashed_text import HashedText, TextHasher
 from broker.wire.task_ends import RETRIABLE, EndState, KeptMessage, ResultPlace, with_result_place
 from broker.wire.tasks import FoundTasks, TaskFilter
 from tests.broker.backup.support import restore_cluster, take_backup

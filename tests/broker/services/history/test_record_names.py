@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.task_model.headers import DJANGO_RUNNER, build_run_record
+from broker.tasks.model.headers import DJANGO_RUNNER, build_run_record
 from broker.wire.task_ends import ARGUMENTS_MAX, NAME_MAX, EndState
 from broker.wire.tasks import TaskFilter
 from tests.broker.services.history.task_cluster import TaskCluster

@@ -7,7 +7,6 @@ from collections import Counter
 import pytest
 
 from broker import protocol as p
-from broker.client.tasks.failed_runs import FailedRun, latest_final_runs
 from broker.core.shard.contract import Refusal
 from broker.errors import Code
 from broker.services.history import (
@@ -23,6 +22,7 @@ from broker.services.history import (
 from broker.services.history.machine import TaskMachine
 from broker.services.history.maintenance import trim
 from broker.services.history.summaries import block_of
+from broker.tasks.repair.failed_runs import FailedRun, latest_final_runs
 from broker.wire.task_ends import FAILED, FINAL_STATES, EndState, RunReport
 from broker.wire.tasks import DAY_MS, HistoryGap, TaskFilter
 from tests.broker.backup.support import restore_cluster, take_backup

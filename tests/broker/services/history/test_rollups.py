@@ -9,10 +9,10 @@ from collections import Counter
 import msgspec
 import pytest
 
-from broker.actions.tasks.task_list import run_totals
 from broker.client.tasks import stats
 from broker.services.history import maintenance, rollups, service, slice_reader
 from broker.services.history.machine import TaskMachine
+from broker.tasks.task_list import run_totals
 from broker.wire.task_counts import TaskCounts, pack_page, unpack_page
 from broker.wire.task_ends import FAILED, STATE_NAMES, EndState, TaskEnd
 from broker.wire.tasks import COARSE_MS, DAY_MS, FINE_MS

@@ -11,8 +11,8 @@ from msgspec.structs import astuple
 
 from broker.client.tasks.runs import TaskRun
 from broker.services.history import blocks, search, summaries
-from broker.task_model.headers import build_run_record
-from broker.wire.failure_causes import cause_of
+from broker.tasks.model.failure_causes import cause_of
+from broker.tasks.model.headers import build_run_record
 from broker.wire.task_counts import bucket_midpoint, bucket_of
 from broker.wire.task_ends import (
     ARGUMENTS_MAX,

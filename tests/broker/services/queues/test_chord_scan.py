@@ -7,8 +7,8 @@ import pytest
 
 from broker import protocol as p
 from broker.services.queues.task_list import chords
-from broker.task_model.chord_keys import LEADS_TO
-from broker.task_model.links import REPAIRS_PART
+from broker.tasks.model.chord_keys import LEADS_TO
+from broker.tasks.model.links import REPAIRS_PART
 from broker.wire.live_tasks import ScannedChords
 from broker.wire.queues import FAILED_TASKS, LOST_TASKS
 from tests.broker.services.queues.clusters import RemovalCluster

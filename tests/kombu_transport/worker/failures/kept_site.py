@@ -8,9 +8,9 @@ from pathlib import Path
 from celery import Celery
 
 from broker.client import Client, Content, TaskFilter
-from broker.client.queues.selection import redrive
 from broker.errors import NotFound
 from broker.protocol import task_key
+from broker.tasks.selection import redrive
 from broker.wire.queues import DEATHS, LOST_TASKS
 from kombu_transport.publishing.broker_requests import MESSAGE_FIELD
 from tests.support.celery_worker import Worker, lines_of

@@ -10,9 +10,9 @@ from celery.exceptions import ChordError
 from kombu.pools import reset
 
 from broker.client import Client, MessageView
-from broker.client.queues.selection import redrive
 from broker.errors import ConfigError, NotFound
 from broker.health import run_health_checks
+from broker.tasks.selection import redrive
 from broker.wire.queues import FAILED_TASKS
 from kombu_transport import safe_defaults
 from kombu_transport.worker.bootsteps.keep_failed import KeepFailedTasks

@@ -15,9 +15,9 @@ from celery.app.task import Context
 
 from benchmarks.redis_server import redis_is_installed, redis_server
 from broker.client import Client, TaskFilter
-from broker.client.queues.selection import Selection, messages_in
-from broker.client.tasks.retry import run_again
-from broker.task_model.status import SLACK_MS
+from broker.tasks.model.status import SLACK_MS
+from broker.tasks.repair.retry import run_again
+from broker.tasks.selection import Selection, messages_in
 from broker.wire.queues import LOST_TASKS, PREVIEW_MAX
 from kombu_transport.worker.failures import late_successes
 from kombu_transport.worker.outcome.late_runs import FINISHED_LATE

@@ -12,13 +12,13 @@ from msgspec.structs import replace
 from broker.actions.tasks.dismiss import DismissTasks
 from broker.actions.tasks.retry import Again, retry_task
 from broker.actions.tasks.retry_many import RunAgain
-from broker.actions.tasks.show import show_task
 from broker.client import Client, Content, TaskFilter, erase_runs, run_again
-from broker.client.tasks import kept, retry
 from broker.errors import PreconditionFailed
 from broker.http.messages import MessageChoice, change_messages
 from broker.protocol import encode_content, task_key
 from broker.services.queues.lost_names import MESSAGES_MAX
+from broker.tasks.lookup.details import show_task
+from broker.tasks.repair import kept, retry
 from broker.wire.queues import FAILED_TASKS, LOST_TASKS
 from broker.wire.task_ends import EndState, KeptMessage, TaskEnd
 from tests.kombu_transport.worker.failures.kept_site import LARGE, Site, keep, lose

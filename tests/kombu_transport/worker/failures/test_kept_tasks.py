@@ -15,8 +15,8 @@ from benchmarks.redis_server import redis_is_installed, redis_server
 from broker.cli import cli
 from broker.client import TaskFilter
 from broker.config import Config
-from broker.task_model.headers import build_run_record
-from broker.task_model.status import SLACK_MS
+from broker.tasks.model.headers import build_run_record
+from broker.tasks.model.status import SLACK_MS
 from broker.wire.queues import FAILED_TASKS, LOST_TASKS
 from broker.wire.task_ends import EndState
 from broker.wire.unique import UNIQUE

@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.task_model.headers import build_run_record
+from broker.tasks.model.headers import build_run_record
 from broker.wire.task_counts import TaskCounts
 from broker.wire.task_ends import UNKNOWN, EndState
 from kombu_transport.worker.monitoring.hang_limits import Usual, usual_of

@@ -2,8 +2,8 @@
 
 import pytest
 
-from broker.wire.hashed_text import HashedSearch, decode_hashed_text
-from broker.wire.secret_arguments import DEFAULT_SECRET_NAMES
+from broker.text.hashed_text import HashedSearch, decode_hashed_text
+from broker.text.secret_arguments import DEFAULT_SECRET_NAMES
 from broker.wire.task_ends import END_BYTES_MAX
 from kombu_transport.publishing.argument_policy import ArgumentPolicy
 from kombu_transport.worker.recording.argument_hashes import hash_values

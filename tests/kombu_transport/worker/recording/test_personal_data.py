@@ -15,8 +15,8 @@ from benchmarks.redis_server import redis_is_installed, redis_server
 from broker.actions.tasks.retry import Again, retry_task
 from broker.actions.tasks.retry_many import RunAgain
 from broker.client import Client, TaskFilter, TaskRun
-from broker.client.tasks.erase import erase_runs
 from broker.errors import ConfigError, PreconditionFailed
+from broker.tasks.repair.erase import erase_runs
 from kombu_transport.config.options import parse
 from tests.end_to_end.queries import raftmq, read
 from tests.support.celery_worker import Worker

@@ -5,7 +5,7 @@ from broker.core.sessions.notices import SessionNotifier
 from broker.core.shard.shard import Shard
 from broker.errors import Code
 from broker.services.queues.service import QueueService
-from broker.task_model.headers import DJANGO_RUNNER
+from broker.tasks.model.headers import DJANGO_RUNNER
 from broker.wire.set_aside import PAUSED_TASKS, PAUSES_PER_VHOST_MAX, SetAside
 from tests.broker.services.queues.fairness.key_cluster import TaskQueue
 from tests.broker.three_nodes import hello, service_of

@@ -1,4 +1,0 @@
-"""Shows a whole workflow, as stages or as a tree.
-
-Start with `reader.py`, which collects its runs and messages. `layout.py` arranges them.
-"""

@@ -1,0 +1,1 @@
+"""Formats, parses, searches and redacts text. Does no I/O."""
