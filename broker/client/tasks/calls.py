@@ -19,6 +19,7 @@ from broker.wire.failure_folding import EXACT_CAUSES_MAX, fold_causes
 from broker.wire.key_runs import CountKeyRuns, FoundKeyRuns
 from broker.wire.live_tasks import LiveFilter, ScannedTasks, ScanTasks, Stage
 from broker.wire.queues import KEPT_QUEUES, TASKS_MAX, FindTasks
+from broker.wire.run_feed import FollowedRuns, FollowRuns
 from broker.wire.task_counts import unpack_states
 from broker.wire.task_ends import FAILED_NAMES, KeptMessage, TaskEnd, encode_end
 from broker.wire.tasks import COARSE_MS, FINE_MS, SPANS_MS, TaskFilter
@@ -211,6 +212,11 @@ class Tasks:
             if progress is not None:
                 progress(found.left)
         return fold_causes(causes.values())
+
+    def _follow(self, checksums: bytes, after: Sequence[int]) -> FollowedRuns:
+        """Perform one step of `FollowRuns`."""
+        value = self._call(_builder(FollowRuns, checksums, tuple(after)), None)
+        return msgspec.convert(value, FollowedRuns)
 
     def size(self, *, timeout: float | None = None) -> wire.HistorySize:
         """Return the history's retention limits and its size across all virtual hosts."""
