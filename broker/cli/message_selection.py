@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from broker.actions.action import Report
 from broker.actions.messages_as_text import not_found_text
+from broker.actions.task_ids import trim, without_blanks
 from broker.actions.tasks.pauses import set_aside_hint
 from broker.actions.tasks.retry_as_text import ERRBACKS_HINT, effect_lines
 from broker.cli.action_commands import print_report
@@ -55,6 +56,7 @@ filter_options = options(
         "--id",
         "ids",
         multiple=True,
+        callback=lambda context, option, ids: tuple(map(trim, without_blanks(ids))),
         metavar="ID",
         help="Only the message with this number or task ID. Can be repeated.",
     ),

@@ -6,6 +6,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
+from broker.actions.task_ids import checked_id
 from broker.client import Client
 from broker.client.queues.removals import RemovalCheck
 from broker.http.responses import BadRequest
@@ -80,6 +81,8 @@ class ChosenView(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def messages(client: Client, name: str, **chosen: Any) -> PageView:
     """List the messages in a queue, one page at a time."""
+    if "task_id" in chosen:
+        chosen["task_id"] = checked_id(chosen["task_id"], "task_id")
     page = client.browse(name, **chosen)
     if "ids" in chosen and "state" in chosen:
         page = selection.filter_by_state(page, chosen["state"])
@@ -103,7 +106,7 @@ def change_messages(client: Client, name: str, body: MessageChoice, *, verb: str
         name,
         body.state or ("parked" if verb == "requeue" else "ready"),
         body.task,
-        body.task_id,
+        body.task_id and checked_id(body.task_id, "task_id"),
         body.older_than,
         body.ids,
         ids_in_state=bool(body.state),

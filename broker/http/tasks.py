@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from broker.actions.task_ids import checked_id
 from broker.actions.tasks.new_task import NewTask, build_task_message
 from broker.actions.tasks.retry import Again, retry_task
 from broker.client.session.checks import check_key
@@ -53,7 +54,7 @@ def run_again(client: UserClient, id: str, body: Again) -> SentTask:
     The new task gets a new ID. Retrying a failed run is idempotent: a repeated request returns the
     same ID.
     """
-    new = retry_task(client, id, body, "http")
+    new = retry_task(client, checked_id(id), body, "http")
     return SentTask(new.task_id, new.already, new.effects)
 
 
@@ -69,7 +70,7 @@ class TaskHandlers:
     async def show(self, client: UserClient, id: str) -> TaskView:
         """Return the state, messages, result and runs of a Celery task."""
         async with self._lookups:
-            found = await asyncio.to_thread(lookup_task, client, id, self._report_of)
+            found = await asyncio.to_thread(lookup_task, client, checked_id(id), self._report_of)
         if found.needs_history:
             async with self._searches:
                 await asyncio.to_thread(found.read_history, report_search_progress)

@@ -11,6 +11,7 @@ from msgspec import Meta
 
 from broker.actions.fields import Name, Priority, Seconds
 from broker.actions.shell_words import command_line
+from broker.actions.task_ids import trim
 from broker.client import Content
 from broker.client.session.checks import TASK_ID_BYTES_MAX
 from broker.core.metadata.topics import matches, words_of
@@ -73,7 +74,7 @@ def build_task_message(body: NewTask, origin: str) -> tuple[str, Content, dict[s
     Args:
         origin: The sender's name, as shown by workers and Flower.
     """
-    task_id = body.task_id or str(uuid4())
+    task_id = trim(body.task_id) or str(uuid4())
     now_ms = int(time() * 1000)
     due_ms = _due_ms(body, now_ms)
     options: dict[str, Any] = {"key": task_key(task_id)}

@@ -8,6 +8,7 @@ import msgspec
 from broker.actions.action import Action, DoneView, Plan, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
 from broker.actions.messages_as_text import not_found_text
+from broker.actions.task_ids import checked_id
 from broker.actions.tasks.pauses import set_aside_hint
 from broker.errors import NotFound
 from broker.text.formatting import count_text
@@ -131,6 +132,9 @@ class ForgetTask(Action):
     asks = True
 
     id: Annotated[str, InCommand(name="task_id")]
+
+    def __post_init__(self) -> None:
+        self.id = checked_id(self.id)
 
     def plan(self, client: Client) -> Plan:
         if client.results.get(f"{RESULT_KEY}{self.id}") is None:

@@ -9,6 +9,7 @@ from msgspec import Meta
 from broker.actions.action import Action
 from broker.actions.fields import InCommand
 from broker.actions.shell_words import command_line
+from broker.actions.task_ids import trim
 from broker.actions.times import check_time, resolve_time_ms
 from broker.errors import ConfigError
 from broker.tasks.model.labels import label_of
@@ -123,7 +124,7 @@ class RunFilters(Action, kw_only=True):
         if self.task and self.exact_task:
             raise ConfigError("task, exact_task: specify only one of them")
         for field in _FIELDS:
-            if getattr(self, field.name).isspace():
+            if (value := getattr(self, field.name)) and not trim(value):
                 raise ConfigError(f"{field.encode_name} is blank: specify a value or omit it")
 
     @property
@@ -143,10 +144,10 @@ class RunFilters(Action, kw_only=True):
             key=self.key,
             error=REQUEUE_ERRORS.get(self._requeue, self.error.strip()),
             cause=self.cause,
-            text=self.containing.strip(),
-            task_id=self.task_id.strip(),
-            root_id=self.root_id.strip(),
-            group_id=self.group_id.strip(),
+            text=trim(self.containing),
+            task_id=trim(self.task_id),
+            root_id=trim(self.root_id),
+            group_id=trim(self.group_id),
         )
 
     def selects_task(self, name: str) -> bool:

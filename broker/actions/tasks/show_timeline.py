@@ -6,6 +6,7 @@ from msgspec import Meta
 
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
+from broker.actions.task_ids import trim
 from broker.errors import ConfigError
 from broker.tasks.workflow.stage_views import WorkflowStages
 from broker.tasks.workflow.views import Story
@@ -74,7 +75,7 @@ class ShowStages(ReadAction):
 
 
 def _checked_id(id: str) -> str:
-    id = id.strip()
+    id = trim(id)
     if not id or not id.isprintable():
         raise ConfigError("the ID must be a non-empty string of printable characters")
     return id
