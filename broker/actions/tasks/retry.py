@@ -31,6 +31,7 @@ from broker.tasks.model.chord_keys import RETRIED_S, retried_key
 from broker.tasks.model.labels import label_of
 from broker.tasks.model.links import UNKNOWN_LINKS
 from broker.tasks.model.progress import RESUMES
+from broker.tasks.model.status import Status
 from broker.tasks.repair import retry
 from broker.tasks.repair.effect_views import RetryEffects
 from broker.tasks.repair.failed_runs import FailedRun, read_kept_details
@@ -289,7 +290,7 @@ def _from_result(
         raise Refused(f"{error}; {why}", error.code) from error
     letters: set[Found] = set()
     # A dead letter may outlive the history. "revoked" includes expired and dropped tasks.
-    if past.end is None or past.end.state == "revoked":
+    if past.end is None or past.end.state == Status.REVOKED:
         queue = task.queue if past.end is None else past.end.queue
         run = FailedRun(id, "", queue, ended_ms=0, new_id="", is_lost=False, has_message=False)
         letters = retry.find_dead_letters(client, [run], client.find_tasks([id]))
@@ -315,7 +316,7 @@ def _from_result(
     content.headers |= _displayed_arguments(result, past.last) | _fairness_header(past.last)
     content.headers[RESUMES] = None if how.start_over else id
     retry.audit_bulk_retry(client, TaskFilter(task_id=id), 1)
-    if not has_succeeded and (past.end is None or past.end.state == "ignored"):
+    if not has_succeeded and (past.end is None or past.end.state == Status.IGNORED):
         client.results.put(retried_key(id), b"", ttl=RETRIED_S)  # for its abandoned chord
     client.publish(content, *target, mandatory=True, priority=task.priority, options=options)
     retry.remove_dead_letters(client, letters)

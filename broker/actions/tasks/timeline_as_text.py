@@ -7,16 +7,8 @@ from textwrap import indent
 from broker.actions.tasks.history_as_text import run_error_text
 from broker.tables import Columns, fields, format_item_table, one_line, short_name, with_short_names
 from broker.tasks.model.labels import label_of
-from broker.tasks.workflow import views
-from broker.tasks.workflow.stage_views import NOT_RUN
-from broker.tasks.workflow.views import (
-    GroupStory,
-    Remainder,
-    Story,
-    StoryEvent,
-    TaskLine,
-    TaskList,
-)
+from broker.tasks.model.status import Status
+from broker.tasks.workflow.views import GroupStory, Remainder, Story, StoryEvent, TaskLine, TaskList
 from broker.text.formatting import count_text, duration_text, printable, timestamp_text
 
 
@@ -67,8 +59,8 @@ def _remainder(rest: Remainder) -> str:
     for number, step in enumerate(rest.steps, 1):
         kind = step.kind.replace("_", " ")
         for line in step.tasks:
-            did_not_run = line.state == views.NOT_SENT and rest.is_stopped and not rest.retried_as
-            state = label_of(NOT_RUN if did_not_run else line.state)
+            did_not_run = line.state == Status.NOT_SENT and rest.is_stopped and not rest.retried_as
+            state = label_of(Status.NOT_RUN if did_not_run else line.state)
             rows.append((number, kind, line.task, state, line.task_id, line.arguments))
         if (more := step.size - len(step.tasks)) or not step.size:
             rows.append((number, kind, f"... and {more:,} more" if more else None, None, None, ""))
@@ -115,6 +107,6 @@ def _table(title: str, lines: Sequence[TaskLine], now_ms: int) -> str:
 
 
 def _ran(line: TaskLine, now_ms: int) -> str | None:
-    if line.begun_ms is None or line.state == views.HELD:
+    if line.begun_ms is None or line.state == Status.RESERVED:
         return None
     return duration_text(((line.ended_ms or now_ms) - line.begun_ms) / 1000)

@@ -6,7 +6,8 @@ from typing import Final
 
 from broker.tables import Cell, short_name, table
 from broker.tasks.model.labels import label_of
-from broker.tasks.workflow.stage_views import REPLACED, SUCCESS, TreeRow
+from broker.tasks.model.status import Status
+from broker.tasks.workflow.stage_views import TreeRow
 from broker.text.formatting import count_text, duration_text
 
 INDENTED_MAX: Final = 12
@@ -39,7 +40,9 @@ def _branches(rows: Sequence[TreeRow]) -> list[_Branch]:
         for each in path:
             each.size += 1
             each.omitted += row.omitted
-            each.is_folded &= row.state in (SUCCESS, REPLACED) and not row.is_current
+            each.is_folded &= (
+                row.state in (Status.SUCCEEDED, Status.REPLACED) and not row.is_current
+            )
     return roots
 
 
@@ -58,6 +61,6 @@ def _lines(siblings: list[_Branch], depth: int, omitted: int) -> Iterator[tuple[
         yield from _lines(branch.children, depth + 1, row.omitted)
     if folded:
         count = count_text(sum(branch.size for branch in folded), "task")
-        yield f"{indent}+ {count}", label_of(SUCCESS), "", ""
+        yield f"{indent}+ {count}", label_of(Status.SUCCEEDED), "", ""
     if omitted := omitted + sum(branch.omitted for branch in folded):
         yield f"{indent}+ {count_text(omitted, 'task')} not listed", "", "", ""

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from broker.client.tasks.runs import TaskRun
 from broker.errors import Refused
+from broker.tasks.model.status import Status
 from broker.tasks.repair.kept import note_id
 from broker.tasks.repair.retry import read_retry_note
 from broker.tasks.repair.retry_message import retry_id
@@ -16,7 +17,7 @@ lazy from broker.client.client import Client
 RUNS_MAX: Final = 100
 """Maximum number of runs to fetch for one task."""
 _FAILED: Final = tuple(STATE_NAMES[state] for state in RETRIABLE)
-_NON_FINAL_STATES: Final = ("retry", *REQUEUE_ERRORS, "merged")
+_NON_FINAL_STATES: Final = (Status.RETRYING, *REQUEUE_ERRORS, Status.MERGED)
 
 
 class TaskHistory(NamedTuple):
@@ -61,7 +62,7 @@ def read_task_history(
             )
             runs += page.runs
             after = page.next
-            is_whole = any(not run.retries and run.state != "merged" for run in page.runs)
+            is_whole = any(not run.retries and run.state != Status.MERGED for run in page.runs)
             gap = None if is_whole else page.gap
             if after is None or is_whole or len(runs) >= RUNS_MAX:
                 break

@@ -18,6 +18,7 @@ from broker.client.tasks.runs import TaskRun
 from broker.tasks.lookup.history import has_failed
 from broker.tasks.lookup.outcome_views import CauseOutcome, RetryCounts
 from broker.tasks.model.failure_causes import cause_from
+from broker.tasks.model.status import Status
 from broker.tasks.repair.failed_runs import FailedRun, OverBudget, later_run, latest_final_runs
 from broker.tasks.repair.retry import BATCH, RUNS_MAX, read_retry_notes, succeeded_ids
 from broker.tasks.repair.retry_message import retry_id
@@ -208,7 +209,7 @@ class _OutcomeFinder:
 
 
 def _outcome_of(retry: TaskRun) -> RetryEnding:
-    if retry.state == "success":
+    if retry.state == Status.SUCCEEDED:
         return RetryEnding.SUCCEEDED
     return (
         RetryEnding.FAILED_AGAIN

@@ -142,7 +142,7 @@ class TaskLookup:
             status.run_evidence(run.state, run.sent_ms, run.ended_ms) for run in past.runs
         ]
         places = [(place.queue, place.id) for place in self.places]
-        if self.status is Status.LOST or (past.last is not None and past.last.state == "lost"):
+        if self.status is Status.LOST or (past.last is not None and past.last.state == Status.LOST):
             self.lost_with = find_lost_worker(self._client, places, self.task_id)
         # the user cannot read messages but can list lost workers
         elif places and not self._messages:

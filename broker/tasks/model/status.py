@@ -14,7 +14,7 @@ history. Any of them may be missing, or left over from an earlier use of the sam
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from enum import Enum
+from enum import Enum, StrEnum
 from typing import Any, Final, NamedTuple
 
 from broker.tasks.model.dead_letters import UseOf, death_reason, is_dead_letter, is_dead_place
@@ -22,7 +22,7 @@ from broker.tasks.model.headers import eta_ms, has_expired
 from broker.wire.queues import UNROUTABLE_TASKS, Ending, MessageView
 
 
-class Status(Enum):
+class Status(StrEnum):
     """The status of a task. The values are the names used in the history and the timeline."""
 
     RUNNING = "running"
@@ -43,6 +43,11 @@ class Status(Enum):
     IGNORED = "ignored"
     MERGED = "merged"  #: deduplicated into another call
     UNKNOWN = "unknown"
+    # Only the workflow that contains a task gives it one of the following.
+    NOT_SENT = "not_sent"
+    NOT_RUN = "not_run"  #: never sent, because an earlier step did not succeed
+    REPLACED = "replaced"
+    TRIGGERED = "triggered"  #: an errback that has no recorded run
 
 
 class Source(Enum):

@@ -14,6 +14,7 @@ from broker.client.tasks.gaps import SLACK_MS
 from broker.client.tasks.runs import TaskRun
 from broker.protocol import Content
 from broker.tasks.model.links import UNKNOWN_LINKS, Links, read_links
+from broker.tasks.model.status import Status
 from broker.tasks.repair import kept as kept_messages
 from broker.tasks.repair.kept import KeptTask, own_retry_id
 from broker.tasks.repair.retry_message import retry_id
@@ -73,7 +74,7 @@ class FailedRun(NamedTuple):
         """Build a `FailedRun` from a history entry and, if available, its message `content`."""
         id = None if content is None else content.headers["id"]
         long_id = id if isinstance(id, str) and id != run.task_id else ""
-        new_id, is_lost = retry_id(run), run.state == "lost"
+        new_id, is_lost = retry_id(run), run.state == Status.LOST
         known = run.task_id, run.task, run.queue, run.ended_ms
         kept = run.arguments != NOT_KEPT, run.state in FAILED_NAMES
         links = UNKNOWN_LINKS if content is None else _links_of(content)
@@ -191,7 +192,7 @@ def latest_final_runs(
     for found in _later_runs(client, runs, say, budget_us):
         if found.task_id in ids:
             last.setdefault(found.task_id, found)
-            if found.state == "success":
+            if found.state == Status.SUCCEEDED:
                 succeeded.setdefault(found.task_id, found.ended_ms)
     return last, succeeded
 
@@ -199,9 +200,9 @@ def latest_final_runs(
 def later_run(run: FailedRun, last: Mapping[str, TaskRun]) -> TaskRun | None:
     """Return the task's entry in the first result of `latest_final_runs`, if it follows `run`."""
     found = last.get(run.task_id)
-    if found is not None and found.state == "revoked" and not run.is_recorded:
+    if found is not None and found.state == Status.REVOKED and not run.is_recorded:
         return None  # the run that was kept, if a shutdown has canceled it
-    if found is not None and found.state == "ignored" and _was_sent_before(found, run):
+    if found is not None and found.state == Status.IGNORED and _was_sent_before(found, run):
         return None  # the run that this one has replaced, which was recorded late
     return found if found is not None and found.ended_ms > run.ended_ms else None
 

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from broker.client import Client
 from broker.errors import NotFound
+from broker.tasks.model.status import Status
 from broker.tasks.repair.retry import read_retry_note
 from broker.tasks.repair.retry_message import retry_id
 from broker.tasks.workflow import views
@@ -32,7 +33,6 @@ from broker.tasks.workflow.queues import (
     Window,
     note_partial_scans,
 )
-from broker.tasks.workflow.stage_views import REPLACED, SUCCESS
 from broker.tasks.workflow.summaries import (
     events_of,
     since_requeue,
@@ -95,7 +95,7 @@ class TimelineBuilder:
             return self._for_task(runs, leads)
         stored = runs[-1:] or self._past.results([self._full_id])
         # A task that called `replace` finishes as ignored, and the replacement has other IDs.
-        if not stored and (not leads or leads[0].line.state == views.IGNORED):
+        if not stored and (not leads or leads[0].line.state == Status.IGNORED):
             leads = self._leads_in_queues() + leads
         awaited = _follower(leads, self._id)
         if stored or (awaited is not None and awaited.task != GROUP):
@@ -158,7 +158,9 @@ class TimelineBuilder:
     def _for_task(self, runs: list[Trace], leads: list[Trace]) -> Story:
         task = current_line(runs, self._past.results([self._full_id]))
         own = current_line(runs, [])
-        if task.state == "success" != own.state and read_retry_note(self._client, retry_id(own)):
+        if task.state == Status.SUCCEEDED != own.state and read_retry_note(
+            self._client, retry_id(own)
+        ):
             task = own  # the stored result is a copy of its retry's
         followers = current_traces(runs)[self._id].followers
         lines, obstacle = [each.line for each in runs], self._now.stall_reason
@@ -204,7 +206,7 @@ class TimelineBuilder:
                     at for at, each in enumerate(merged) if (each.at_ms or 1 << 62) > worker.at_ms
                 )
                 merged.insert(
-                    next(later, len(merged)), StoryEvent(worker.at_ms, views.WAITING, text)
+                    next(later, len(merged)), StoryEvent(worker.at_ms, Status.QUEUED, text)
                 )
         return merged
 
@@ -225,7 +227,7 @@ class TimelineBuilder:
     def _line_of(self, id: str) -> TaskLine:
         traces = self._now.find([id]) or self._past.runs(TaskFilter(task_id=id), 1).traces
         known = current_traces(traces or self._past.results([id])).get(id)
-        return TaskLine(task_id=id, state=views.UNKNOWN) if known is None else known.line
+        return TaskLine(task_id=id, state=Status.UNKNOWN) if known is None else known.line
 
     def _children(self, runs: list[TaskLine]) -> TaskList:
         begun = [run for run in runs if run.begun_ms is not None]
@@ -314,10 +316,10 @@ class TimelineBuilder:
         if stored:
             task = replace(stored[0].line, task=stored[0].line.task or task.task)
         name = task.task or "The task"
-        if header is not None and (header.body is None or header.body.state == views.NOT_SENT):
+        if header is not None and (header.body is None or header.body.state == Status.NOT_SENT):
             how = "was not sent" if stored else "is waiting for a chord"
             sentence, before = f"{name} {how}: {header.sentence}", []
-        elif before and task.state != "success":
+        elif before and task.state != Status.SUCCEEDED:
             sentence = unsent_sentence(name, before[0], obstacle, self._now_ms)
         else:
             sentence = task_sentence(task, obstacle, self._now_ms)
@@ -342,7 +344,8 @@ class TimelineBuilder:
             unfinished = [
                 node.line
                 for node in graph.nodes
-                if node.line and (node.ends_chain or node.state not in (SUCCESS, REPLACED))
+                if node.line
+                and (node.ends_chain or node.state not in (Status.SUCCEEDED, Status.REPLACED))
             ]
         return sorted(unfinished, key=attention_key) or [newest.line]
 

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from broker.tasks.model.links import is_errback_call
+from broker.tasks.model.status import Status
 from broker.tasks.model.workflows import TASK, parse_links, parse_signature
 from broker.tasks.workflow.graph import LAYOUTS_MAX, Graph, Node
-from broker.tasks.workflow.stage_views import FAILURE, NOT_RUN, TRIGGERED
-from broker.wire.task_ends import EXPECTED, sanitize_name
+from broker.wire.task_ends import sanitize_name
 
-_TRIGGERS: Final = (FAILURE, "lost", EXPECTED)
+_TRIGGERS: Final = (Status.FAILED, Status.LOST, Status.EXPECTED)
 
 
 def find_errbacks(graph: Graph) -> list[Node]:
@@ -38,7 +38,7 @@ def find_errbacks(graph: Graph) -> list[Node]:
                 sent[node] = None
     names = {node.task for node in sent}
     return [*sent] + [
-        Node("", name, TRIGGERED if is_triggered else NOT_RUN)
+        Node("", name, Status.TRIGGERED if is_triggered else Status.NOT_RUN)
         for name, is_triggered in declared.items()
         if name not in names
     ]

@@ -19,8 +19,9 @@ from msgspec.structs import replace
 
 from broker.tasks.model.followers import EDGE_SIGNATURES
 from broker.tasks.model.hidden_arguments import identifiers_only
+from broker.tasks.model.status import Status
 from broker.tasks.workflow import views
-from broker.tasks.workflow.stage_views import ACTIVE, NOT_RUN, REPLACED, STOPPING, SUCCESS
+from broker.tasks.workflow.stage_views import ACTIVE, STOPPING
 from broker.tasks.workflow.steps import Layout
 from broker.tasks.workflow.traces import Trace, age_key, current_traces
 from broker.tasks.workflow.views import GROUP, UNLOCK, TaskLine
@@ -36,8 +37,8 @@ from broker.wire.task_ends import (
 
 LAYOUTS_MAX: Final = 200
 """Maximum number of messages whose links are laid out. The others contribute their followers."""
-_BLOCKING: Final = frozenset((*STOPPING, NOT_RUN))
-_PENDING: Final = frozenset((*ACTIVE, views.NOT_SENT))
+_BLOCKING: Final = frozenset((*STOPPING, Status.NOT_RUN))
+_PENDING: Final = frozenset((*ACTIVE, Status.NOT_SENT))
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -46,7 +47,7 @@ class Node:
 
     id: str
     task: str = ""
-    state: str = ""
+    state: Status = Status.NOT_SENT
     line: TaskLine | None = None  #: the run or message that determines `state`
     traces: list[Trace] = field(default_factory=list)  #: oldest first
     count: int = 1  #: number of tasks that the node stands for; 0 for a group
@@ -190,13 +191,17 @@ class Graph:
     def _add(self, trace: Trace) -> None:
         line = trace.line
         node = self._node(line.task_id)
-        if line.state == views.IGNORED and line.message == REPLACED_TEXT:
+        if line.state == Status.IGNORED and line.message == REPLACED_TEXT:
             heir, earlier = node, self._replaced.setdefault(node.id, [])
             node = self._node(f"{heir.id}\0{len(earlier)}")
-            node.state, node.next, node.parent = REPLACED, heir, earlier[-1] if earlier else None
+            node.state, node.next, node.parent = (
+                Status.REPLACED,
+                heir,
+                earlier[-1] if earlier else None,
+            )
             runs, heir.traces = heir.traces, []
             for run in runs:  # the replacement can be recorded first
-                is_attempt = run.line.task == line.task and run.line.state != SUCCESS
+                is_attempt = run.line.task == line.task and run.line.state != Status.SUCCEEDED
                 (node if is_attempt else heir).traces.append(run)
             self._order(node, heir)
             earlier.append(node)
@@ -220,10 +225,10 @@ class Graph:
         node.parent = parent
 
     def _link_followers(self, node: Node, trace: Trace) -> None:
-        if trace.line.group_index is not None and node.state != REPLACED:
+        if trace.line.group_index is not None and node.state != Status.REPLACED:
             self._join(node, trace.line.group_id, trace.line.group_index, trace)
         node.chord_body = node.chord_body or enclosing_body(trace.line, trace.followers)
-        last = node.next if node.state == REPLACED and node.next else node
+        last = node.next if node.state == Status.REPLACED and node.next else node
         for each in trace.followers:
             is_group = each.task == GROUP
             step = self._group(each.task_id) if is_group else self._node(each.task_id, each.task)
@@ -310,7 +315,7 @@ class Graph:
         for id, count in seen.items():
             if (missing := self._sizes[id] - count) > 0:
                 node = self._node(f"{id}\0unseen")
-                node.state, node.count, node.group = views.UNKNOWN, missing, self._nodes[id]
+                node.state, node.count, node.group = Status.UNKNOWN, missing, self._nodes[id]
 
     def _nest_groups(self) -> None:
         """Put each step in the group of its successor, since only a chain's last task names it."""
@@ -325,20 +330,20 @@ class Graph:
         units = {node.group or node for node in senders if node}
         groups = {node.group for node in self.nodes if node.count}
         for node in self.nodes:
-            if node.was_sent or (node.state and node.line is None):
+            if node.was_sent or (node.state != Status.NOT_SENT and node.line is None):
                 continue
             awaited = {each.state for each in node.awaited}
             if node.line is None and node in senders:
-                node.state = views.UNKNOWN
+                node.state = Status.UNKNOWN
             elif awaited & _BLOCKING or any(each.ends_chain for each in node.awaited):
-                node.state = NOT_RUN
+                node.state = Status.NOT_RUN
             elif awaited & _PENDING or self.is_changing:
-                node.state = views.NOT_SENT
+                node.state = Status.NOT_SENT
             elif node.line is None:
                 # Such a group was empty, or Celery sent it under another ID.
                 is_empty = not node.count and node not in groups
                 is_passed = is_empty and any((each.group or each) in units for each in node.earlier)
-                node.state = SUCCESS if is_passed else views.UNKNOWN
+                node.state = Status.SUCCEEDED if is_passed else Status.UNKNOWN
             # Otherwise a chord has failed although no part has, so its body keeps that error.
 
 
@@ -358,7 +363,7 @@ def enclosing_body(task: TaskLine, followers: tuple[Follower, ...]) -> Follower 
 
 def ends_chain(run: TaskLine) -> bool:
     """Return whether a run has left the later steps of its chain unsent on purpose."""
-    is_ignored = run.state == views.IGNORED and run.message != REPLACED_TEXT
+    is_ignored = run.state == Status.IGNORED and run.message != REPLACED_TEXT
     return is_ignored or run.message == SHORTENED_TEXT
 
 
@@ -368,14 +373,16 @@ def _sent_ms(node: Node) -> int:
 
 def _choose_line(node: Node, completed: Collection[str]) -> None:
     trace = node.traces[-1]
-    if len(node.traces) > 1 and node.state != REPLACED:
+    if len(node.traces) > 1 and node.state != Status.REPLACED:
         current, retried = current_traces(node.traces), {t.line.parent_id for t in node.traces}
         latest = (each for id, each in current.items() if id not in retried)
         trace = max(latest, key=age_key, default=trace)
-    node.line, node.task, node.state = trace.line, trace.line.task, node.state or trace.line.state
+    node.line, node.task = trace.line, trace.line.task
+    if node.state != Status.REPLACED:
+        node.state = trace.line.state
     node.ends_chain = ends_chain(trace.line)
-    if node.state != REPLACED and trace.line.task_id in completed:
-        node.state, node.ends_chain = SUCCESS, not trace.line.group_id
+    if node.state != Status.REPLACED and trace.line.task_id in completed:
+        node.state, node.ends_chain = Status.SUCCEEDED, not trace.line.group_id
 
 
 def _has_same_arguments(line: TaskLine, failed: TaskLine) -> bool:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from broker.client import Client
 from broker.tasks.model.chord_keys import CHORD_KEY, GROUP_KEY
 from broker.tasks.model.followers import followers_in
+from broker.tasks.model.status import Status
 from broker.tasks.workflow import views
 from broker.tasks.workflow.history import HistoryReader, SearchBudget, is_valid_result_key
 from broker.tasks.workflow.queues import (
@@ -56,7 +57,7 @@ SAVED_BYTES_MAX: Final = 1 << 20
 PUBLISH_MS: Final = 20
 """Upper bound on the time to publish one group member, for estimating when publishing began."""
 _UNSUCCESSFUL: Final = tuple(
-    EndState[name.upper()] for name in (*views.UNSUCCESSFUL, views.IGNORED)
+    EndState[name.upper()] for name in (*views.UNSUCCESSFUL, Status.IGNORED)
 )
 
 
@@ -100,7 +101,7 @@ class GroupCollector:
         since_ms = self._read_history()
         progress = self._progress()
         body = self._body_line()
-        is_over = body.state != views.NOT_SENT if body else False
+        is_over = body.state != Status.NOT_SENT if body else False
         if not is_over and not (progress and progress.ended):
             self._read_queues()
             # Read the history again, because a member that finished between the two reads above was
@@ -213,7 +214,7 @@ class GroupCollector:
         ids = dict.fromkeys(line.task_id for line in missing)
         for trace in current_traces(self._traces).values():
             part = self._part_of_step(trace)
-            if part is not None and part.task_id in ids and trace.line.state == "success":
+            if part is not None and part.task_id in ids and trace.line.state == Status.SUCCEEDED:
                 ids[trace.followers[0].task_id] = None
         self._add(self._assign_to_group(self._now.find(list(ids))))
 
@@ -241,7 +242,7 @@ class GroupCollector:
         ]
         # A task that replaces itself with a group ends as ignored, and the body inherits its ID.
         if any(each.line.parent_id == id for each in self._traces):
-            traces = [each for each in traces if each.line.state != views.IGNORED]
+            traces = [each for each in traces if each.line.state != Status.IGNORED]
         if not was_sent(traces):
             line = unsent_line(self._body)
             if traces and not any(each.line.state in views.UNSUCCESSFUL for each in self._traces):
@@ -302,13 +303,13 @@ class GroupCollector:
                 continue  # the chain ends in a group, whose tasks are now members themselves
             # A task that called `replace` finishes as ignored, and the last task of its replacement
             # inherits its ID.
-            if part.task_id not in parts or parts[part.task_id].state == "ignored":
+            if part.task_id not in parts or parts[part.task_id].state == Status.IGNORED:
                 parts[part.task_id] = _line_for_unsent_part(part, traces)
         missing = [id for id in self._ids if id not in parts]
         stored = {each.line.task_id: each.line for each in self._past.results(missing)}
         for index, id in enumerate(self._ids):
             if id not in parts:
-                line = stored.get(id) or TaskLine(task_id=id, state=views.UNKNOWN)
+                line = stored.get(id) or TaskLine(task_id=id, state=Status.UNKNOWN)
                 parts[id] = replace(line, group_id=self._id, group_index=index, traceback="")
         return list(parts.values())
 
@@ -317,12 +318,12 @@ class GroupCollector:
         highest = max((line.group_index or 0 for line in parts), default=-1)
         counted = 0 if progress is None else progress.count
         size = known or max(len(parts), highest + 1, counted)
-        seen = [line for line in parts if line.state != views.UNKNOWN]
+        seen = [line for line in parts if line.state != Status.UNKNOWN]
         ended = sum(line.state in views.FINAL_STATES for line in seen)
         others = len(seen) - ended
         # The result backend's count may include members that are missing from the history, but it
         # never includes ignored tasks.
-        uncounted = sum(line.state == views.IGNORED for line in seen)
+        uncounted = sum(line.state == Status.IGNORED for line in seen)
         ended = max(ended, min(counted + uncounted, size - others))
         is_sending = progress is not None and not progress.size
         return GroupProgress(
@@ -338,7 +339,7 @@ class GroupCollector:
         )
 
 
-_OPEN: Final = (*views.RETRYING, "ignored", views.NOT_SENT, views.UNKNOWN)
+_OPEN: Final = (*views.RETRYING, Status.IGNORED, Status.NOT_SENT, Status.UNKNOWN)
 """States in which a group member may have a message that the queue scans did not find."""
 
 

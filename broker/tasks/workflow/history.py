@@ -12,6 +12,7 @@ from broker.client.tasks.gaps import find_gap
 from broker.errors import PreconditionFailed
 from broker.tasks.gap_notes import missing_runs_text
 from broker.tasks.model.links import UNKNOWN_LINKS, Links, read_links
+from broker.tasks.model.status import Status
 from broker.tasks.repair.kept import find_kept, own_retry_id, read_previews
 from broker.tasks.repair.retry import SENT_KEY, Note
 from broker.tasks.repair.retry_message import decode_kept_message, retry_id
@@ -192,10 +193,10 @@ def completed_ids(client: Client, steps: Iterable[Node], seen: Iterable[Trace]) 
 def _has_stored_success(step: Node, id: str, data: bytes | None) -> bool:
     # Nearly all of these results are failures, whose tracebacks are slow to decode and redact.
     result = trace_of_result(id, data) if data and b"SUCCESS" in data else None
-    if result is None or result.line.state != "success":
+    if result is None or result.line.state != Status.SUCCEEDED:
         return False
     own = [each for each in step.traces if each.line.task_id == id]
-    return current_line(own, [result]).state == "success"
+    return current_line(own, [result]).state == Status.SUCCEEDED
 
 
 def is_valid_result_key(key: str) -> bool:

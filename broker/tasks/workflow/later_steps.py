@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from broker.client import Client
 from broker.tasks.model.links import Links
+from broker.tasks.model.status import Status
 from broker.tasks.repair.retry import read_retry_note
 from broker.tasks.repair.retry_effects import EffectReader
 from broker.tasks.workflow import views
@@ -68,8 +69,8 @@ class RemainderReader:
         continues, sentence = None, ""
         if is_stopped:
             self._update_states(steps, task)
-            is_dead = any(each.line.state == views.DEAD for each in traces)
-            if not retried_as and all(each.state == views.NOT_SENT for each in steps[0].tasks):
+            is_dead = any(each.line.state == Status.DEAD for each in traces)
+            if not retried_as and all(each.state == Status.NOT_SENT for each in steps[0].tasks):
                 continues, sentence = self._outlook(task, followers, failure, is_dead)
                 if continues and failure:
                     sentence += self._errback_caution(failure.links)
@@ -116,7 +117,7 @@ class RemainderReader:
     ) -> tuple[bool | None, str]:
         """Return whether a retry will send the next steps, if that is known, and the reason."""
         if failure is None or not failure.is_kept:
-            if failure is None and task.state != "revoked":
+            if failure is None and task.state != Status.REVOKED:
                 return None, ""  # for example, a lost task that no worker has finalized yet
             sentence = f"A retry will not continue the workflow, because {_why_not_kept(task)}."
             return False, sentence + (" Its dead letter has the next steps." if is_dead else "")
@@ -132,7 +133,7 @@ class RemainderReader:
 
 
 def _why_not_kept(task: TaskLine) -> str:
-    if task.state == "revoked":
+    if task.state == Status.REVOKED:
         return "the history does not store the messages of revoked tasks"
     if task.arguments == NOT_KEPT:
         return "keep_arguments=False applies to this task or a later one"

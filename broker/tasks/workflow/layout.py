@@ -5,18 +5,19 @@ from collections.abc import Iterable, Sequence
 from itertools import groupby, pairwise
 from typing import Final, NamedTuple
 
+from broker.tasks.model.status import Status
 from broker.tasks.workflow import stage_views as views
 from broker.tasks.workflow.graph import Graph, Node, dependency_order
 from broker.tasks.workflow.stage_views import (
     StageBox,
     StageRow,
+    VerdictState,
     WorkflowStage,
     WorkflowStages,
     urgency,
 )
 from broker.tasks.workflow.tree import tree_rows
 from broker.tasks.workflow.verdict import Verdict
-from broker.tasks.workflow.views import RUNNING, UNKNOWN
 from broker.text.formatting import count_text
 
 UNFOLDED_MAX: Final = 10
@@ -67,7 +68,7 @@ def _stages(nodes: list[Node]) -> list[list[_Box]]:
         last = max(filter(depths.get, earlier[unit]), key=depths.__getitem__, default=None)
         depth = depths[unit] = 1 + (depths[last] if last else 0)
         names = frozenset(node.task for node in members[unit] if node.count)
-        if not names and unit.state == views.SUCCESS:
+        if not names and unit.state == Status.SUCCEEDED:
             continue  # an empty group
         kind = views.HEADER_BOX if unit.is_header else views.GROUP_BOX
         kind = views.TASKS_BOX if unit.count else kind
@@ -161,14 +162,14 @@ def _rows(nodes: list[Node]) -> list[StageRow]:
     ]
 
 
-def _counts(nodes: Iterable[Node]) -> dict[str, int]:
-    counts: Counter[str] = Counter()
+def _counts(nodes: Iterable[Node]) -> dict[Status, int]:
+    counts: Counter[Status] = Counter()
     for node in nodes:
         counts[node.state] += node.count
     return {state: counts[state] for state in sorted(counts, key=urgency) if counts[state]}
 
 
-def _state(nodes: list[Node]) -> str:
+def _state(nodes: list[Node]) -> Status:
     return min({node.state for node in nodes if node.count}, key=urgency, default=nodes[0].state)
 
 
@@ -181,15 +182,15 @@ def _headline(verdict: Verdict, stages: list[list[_Box]], *, is_numbered: bool) 
                 at += f" (stage {number:,} of {len(stages):,})"
             break
     root = next(iter(verdict.steps), None)
-    is_launcher = root and root.state == views.SUCCESS and not (root.next or root.group)
+    is_launcher = root and root.state == Status.SUCCEEDED and not (root.next or root.group)
     start = f"{root.task} succeeded, but its workflow" if root and is_launcher else "The workflow"
     retried = sum(node.is_retried for node in verdict.steps)
     after = f" after a retry of {count_text(retried, 'failed step')}" if retried else ""
     return {
-        views.FAILURE: f"{start} failed{at}.",
-        views.STOPPED: f"{start} stopped{at}.",
-        RUNNING: f"The workflow is in progress{at}.",
-        UNKNOWN: "No failure was found, but the workflow's history is incomplete.",
-        views.ENDED_EARLY: f"The workflow ended early{at}.",
-        views.SUCCESS: f"The workflow succeeded{after}.",
+        VerdictState.FAILED: f"{start} failed{at}.",
+        VerdictState.STOPPED: f"{start} stopped{at}.",
+        VerdictState.RUNNING: f"The workflow is in progress{at}.",
+        VerdictState.UNKNOWN: "No failure was found, but the workflow's history is incomplete.",
+        VerdictState.ENDED_EARLY: f"The workflow ended early{at}.",
+        VerdictState.SUCCEEDED: f"The workflow succeeded{after}.",
     }[verdict.state]

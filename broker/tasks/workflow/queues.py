@@ -16,6 +16,7 @@ from broker.client import Client
 from broker.client.queues.statuses import own_queues
 from broker.errors import NotFound
 from broker.tasks.gap_notes import partial_text
+from broker.tasks.model.status import Status
 from broker.tasks.repair.kept import lost_pages
 from broker.tasks.selection import messages_by_id
 from broker.tasks.status_context import StatusContext
@@ -23,7 +24,6 @@ from broker.tasks.workflow.history import SearchBudget
 from broker.tasks.workflow.key_waits import KeyWaits
 from broker.tasks.workflow.summaries import NO_CONSUMER
 from broker.tasks.workflow.traces import Trace, trace_of_message
-from broker.tasks.workflow.views import WAITING
 from broker.text.formatting import count_text
 from broker.wire.live_tasks import ROWS_MAX, LiveFilter, LiveTask, Stage
 from broker.wire.queues import PREVIEW_MAX, MessageView
@@ -114,7 +114,7 @@ class QueueReader:
         """Return the trace of the task in a message."""
         queue, trace = self._queue(message.queue), trace_of_message(message, self._around)
         has_keys = queue is not None and queue.keys is not None
-        if trace.line.state == WAITING and has_keys and not message.held:
+        if trace.line.state == Status.QUEUED and has_keys and not message.held:
             return trace._replace(line=replace(trace.line, note=self._key_waits.explain(message)))
         return trace
 

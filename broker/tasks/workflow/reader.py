@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from broker.client import Client
 from broker.tasks.model.chord_keys import CHORD_KEY
 from broker.tasks.model.headers import string_in
+from broker.tasks.model.status import Status
 from broker.tasks.repair.retry_message import retry_id
 from broker.tasks.workflow import views
 from broker.tasks.workflow.builder import LARGE_MAX, SLACK_MS, TimelineBuilder
@@ -37,7 +38,7 @@ from broker.tasks.workflow.queues import (
     Window,
     note_partial_scans,
 )
-from broker.tasks.workflow.stage_views import STOPPING, SUCCESS, WorkflowStages
+from broker.tasks.workflow.stage_views import STOPPING, WorkflowStages
 from broker.tasks.workflow.traces import Trace
 from broker.tasks.workflow.views import UNLOCK
 from broker.wire.live_tasks import LiveTask
@@ -110,7 +111,7 @@ class WorkflowReader:
     def _build_graph(self, sizes: dict[str, int], *, is_changing: bool = False) -> Graph:
         traces = list(self._traces.values())
         graph = Graph(traces, sizes, is_changing=is_changing)
-        unsuccessful = [node for node in graph.nodes if node.state in (*STOPPING, views.IGNORED)]
+        unsuccessful = [node for node in graph.nodes if node.state in (*STOPPING, Status.IGNORED)]
         if completed := completed_ids(self._client, latest_ended(unsuccessful), traces):
             graph.close()
             return Graph(traces, sizes, is_changing=is_changing, completed=completed)
@@ -139,7 +140,7 @@ class WorkflowReader:
             for at, each in enumerate(followers):
                 if each.header_id and each.group_index < 0:
                     self._bodies[each.task_id] = None
-                if each.header_id or (not at and line.state == SUCCESS):
+                if each.header_id or (not at and line.state == Status.SUCCEEDED):
                     self._awaited[each.task_id] = None
 
     def _is_in_first_group(self, trace: Trace) -> bool:
@@ -217,7 +218,7 @@ class WorkflowReader:
             trace = self._traces[key]
             if trace.is_kept and (failure := read_failure(self._client, trace.line)):
                 self._traces[key] = trace._replace(links=failure.embed)
-            if trace.line.state != "revoked":
+            if trace.line.state != Status.REVOKED:
                 retries.append(retry_id(trace.line))
             if self._limits.is_exhausted():
                 break
@@ -233,7 +234,7 @@ class WorkflowReader:
         resent = [
             line.task_id
             for line in lines
-            if line.state in (*views.RETRYING, views.IGNORED) or line.state in STOPPING
+            if line.state in (*views.RETRYING, Status.IGNORED) or line.state in STOPPING
         ]
         ids = dict.fromkeys(filter(None, (*parents, *retries, *self._missing(), *resent)))
         self._add(self._now.find(list(ids)))

@@ -1,22 +1,16 @@
 """Response types for the stages of a whole workflow. Times are Unix milliseconds."""
 
+from enum import StrEnum
 from typing import Final
 
 import msgspec
 
+from broker.tasks.model.status import Status
 from broker.tasks.workflow import views
 from broker.tasks.workflow.views import TaskLine
 
-SUCCESS: Final = "success"
-FAILURE: Final = "failure"
-STOPPED: Final = "stopped"
-ENDED_EARLY: Final = "ended_early"
-REPLACED: Final = "replaced"
-NOT_RUN: Final = "not_run"
-TRIGGERED: Final = "triggered"
-
-FAILED: Final = (FAILURE, "lost", "rejected", views.DEAD)
-STOPPING: Final = (*views.UNSUCCESSFUL, views.DEAD)
+FAILED: Final = (Status.FAILED, Status.LOST, Status.REJECTED, Status.DEAD)
+STOPPING: Final = (*views.UNSUCCESSFUL, Status.DEAD)
 ACTIVE: Final = (*views.IN_PROGRESS, *views.RETRYING)
 
 TASKS_BOX: Final = "tasks"
@@ -24,15 +18,27 @@ GROUP_BOX: Final = "group"
 HEADER_BOX: Final = "chord_header"
 FOLDED_BOX: Final = "folded"
 
-_BY_URGENCY: Final = (*FAILED, *STOPPING, *ACTIVE, views.IGNORED, NOT_RUN, views.NOT_SENT)
+_BY_URGENCY: Final = (*FAILED, *STOPPING, *ACTIVE, Status.IGNORED, Status.NOT_RUN, Status.NOT_SENT)
 _URGENCY: Final = {
-    state: at for at, state in enumerate(dict.fromkeys((*_BY_URGENCY, views.UNKNOWN, SUCCESS)))
+    state: at
+    for at, state in enumerate(dict.fromkeys((*_BY_URGENCY, Status.UNKNOWN, Status.SUCCEEDED)))
 }
 
 
-def urgency(state: str) -> int:
+def urgency(state: Status) -> int:
     """Return a sort key that puts the states that most need attention first."""
     return _URGENCY.get(state, len(_URGENCY))
+
+
+class VerdictState(StrEnum):
+    """How a workflow has ended."""
+
+    FAILED = "failure"
+    STOPPED = "stopped"
+    RUNNING = "running"
+    SUCCEEDED = "success"
+    ENDED_EARLY = "ended_early"
+    UNKNOWN = "unknown"
 
 
 class StageRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,7 +46,7 @@ class StageRow(msgspec.Struct, frozen=True, kw_only=True):
 
     task: str  #: task name; "" if it is unknown
     task_id: str  #: the task that most needs attention; "" if it was not sent or not found
-    states: dict[str, int]
+    states: dict[Status, int]
     """Number of tasks in each state, most urgent first. A task that an operator has retried has
     the state of its retry. Besides the states of a `TaskLine`, there are replaced, not_run (an
     earlier step did not succeed) and triggered (an errback that has no recorded run).
@@ -52,8 +58,8 @@ class StageBox(msgspec.Struct, frozen=True, kw_only=True):
     """A group with its nested workflows, or tasks of the same name that belong to no group."""
 
     kind: str  #: tasks, group, chord_header, or folded for a summary of several stages or boxes
-    state: str  #: the most urgent state of its tasks
-    states: dict[str, int]  #: see `StageRow`; empty for a group whose members are unknown
+    state: Status  #: the most urgent state of its tasks
+    states: dict[Status, int]  #: see `StageRow`; empty for a group whose members are unknown
     group_id: str  #: "" unless the box is a single group
     rows: list[StageRow]  #: in execution order
     omitted_rows: int
@@ -71,7 +77,7 @@ class TreeRow(msgspec.Struct, frozen=True, kw_only=True):
     task_id: str  #: "" if the task was not sent or not found
     task: str  #: task name; "" if it is unknown
     depth: int  #: number of rows above it on its path; 0 for a root
-    state: str  #: see `StageRow`
+    state: Status  #: see `StageRow`
     error: str  #: one line, or ""
     begun_ms: int | None
     ended_ms: int | None
@@ -90,12 +96,12 @@ class WorkflowStage(msgspec.Struct, frozen=True):
 class WorkflowStages(msgspec.Struct, frozen=True, kw_only=True):
     """The whole workflow that a task or group belongs to."""
 
-    state: str
+    state: VerdictState
     """failure, stopped (such as by a revocation), running, success, ended_early (a step skipped the
     later ones on purpose), or unknown if no failure was found but tasks may be missing.
     """
     sentence: str
-    states: dict[str, int]  #: see `StageRow`; excludes errbacks
+    states: dict[Status, int]  #: see `StageRow`; excludes errbacks
     stages: list[WorkflowStage]  #: empty if no other task is related to the requested one
     errbacks: list[StageRow]
     failed_steps: int  #: number of tasks that were sent, failed and have not been retried

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from broker.tasks.model import workflows
 from broker.tasks.model.followers import header_id_of
+from broker.tasks.model.status import Status
 from broker.tasks.workflow import views
 from broker.tasks.workflow.views import GROUP, TaskLine
 from broker.wire.task_ends import Follower, sanitize_name
@@ -113,4 +114,4 @@ def stages_of_followers(followers: Iterable[Follower]) -> list[Stage]:
 
 
 def _unsent(id: str, name: str) -> TaskLine:
-    return TaskLine(task_id=id, task=name, state=views.NOT_SENT)
+    return TaskLine(task_id=id, task=name, state=Status.NOT_SENT)

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from broker.tasks.model.status import Status
 from broker.tasks.workflow import views
 from broker.tasks.workflow.graph import ends_chain
 from broker.tasks.workflow.traces import is_redelivery
@@ -26,18 +27,18 @@ NAMED_MAX: Final = 3
 ERROR_MAX: Final = 120
 
 _ENDS: Final = {
-    "success": ("succeeded", "succeeded"),
-    "failure": ("failed", "failed"),
-    "expected": ("failed as expected", "failed as expected"),
-    "retry": ("requested a retry", "requested a retry"),
-    "crashed": ("crashed", "crashed"),
-    "interrupted": ("was interrupted", "were interrupted"),
-    "hold": ("was put on hold", "were put on hold"),
-    "rejected": ("was rejected", "were rejected"),
-    "revoked": ("was revoked", "were revoked"),
-    "lost": ("was lost", "were lost"),
-    "ignored": ("raised Ignore", "raised Ignore"),
-    "merged": ("was merged into another call", "were merged into other calls"),
+    Status.SUCCEEDED: ("succeeded", "succeeded"),
+    Status.FAILED: ("failed", "failed"),
+    Status.EXPECTED: ("failed as expected", "failed as expected"),
+    Status.RETRYING: ("requested a retry", "requested a retry"),
+    Status.CRASHED: ("crashed", "crashed"),
+    Status.INTERRUPTED: ("was interrupted", "were interrupted"),
+    Status.HOLD: ("was put on hold", "were put on hold"),
+    Status.REJECTED: ("was rejected", "were rejected"),
+    Status.REVOKED: ("was revoked", "were revoked"),
+    Status.LOST: ("was lost", "were lost"),
+    Status.IGNORED: ("raised Ignore", "raised Ignore"),
+    Status.MERGED: ("was merged into another call", "were merged into other calls"),
 }
 """The singular and plural phrases for each outcome of a run."""
 
@@ -92,26 +93,26 @@ def state_text(line: TaskLine, obstacle: StallReason, now_ms: int) -> str:
     """Describe a task's state as a phrase to follow its name, such as "has not been sent"."""
     note = f": {line.note}" if line.note else ""
     match line.state:
-        case views.RUNNING:
+        case Status.RUNNING:
             return (
                 f"has been running on {line.worker}{_elapsed_phrase(line.begun_ms, now_ms)}{note}"
             )
-        case views.HELD:
+        case Status.RESERVED:
             elapsed = _elapsed_phrase(line.begun_ms, now_ms)
             return f"has been reserved by worker {line.worker}{elapsed}{note}"
-        case views.WAITING:
+        case Status.QUEUED:
             since_ms = max(line.sent_ms or 0, line.due_ms or 0)
             return (
                 f"has been waiting{_elapsed_phrase(since_ms, now_ms)} "
                 f"in {_queue(line.queue, obstacle)}{note}"
             )
-        case views.SCHEDULED:
+        case Status.SCHEDULED:
             return f"is {_due(line.due_ms, now_ms)} in {_queue(line.queue, obstacle)}"
-        case views.DEAD:
+        case Status.DEAD:
             return f"is a dead letter in queue {line.queue}{note}"
-        case views.NOT_SENT:
+        case Status.NOT_SENT:
             return "has not been sent"
-        case views.UNKNOWN:
+        case Status.UNKNOWN:
             return "was not found"
     return _end_text(line)
 
@@ -119,7 +120,7 @@ def state_text(line: TaskLine, obstacle: StallReason, now_ms: int) -> str:
 def _end_text(line: TaskLine) -> str:
     text = _ENDS[line.state][0]
     detail = error_text(line) or (line.note if line.message_id is not None else "")
-    if line.state in ("revoked", "merged") and detail.startswith(line.state):
+    if line.state in (Status.REVOKED, Status.MERGED) and detail.startswith(line.state):
         text, detail = f"was {detail}", ""
     if line.worker:
         text += f" {'with' if line.state == 'lost' else 'on'} {line.worker}"
@@ -166,12 +167,12 @@ def events_of(runs: Sequence[TaskLine], obstacle: StallReason, now_ms: int) -> I
         run = since_requeue(line, runs[:at])
         if run is line and run.sent_ms is not None and run.sent_ms != sent_ms:
             what = f"retry {run.retries} sent" if run.retries else "sent"
-            yield StoryEvent(run.sent_ms, views.WAITING, f"{what} to queue {run.queue}")
+            yield StoryEvent(run.sent_ms, Status.QUEUED, f"{what} to queue {run.queue}")
         sent_ms = line.sent_ms
-        if run.begun_ms is not None and run.state != views.HELD:
+        if run.begun_ms is not None and run.state != Status.RESERVED:
             waited = duration_text((run.begun_ms - (run.sent_ms or run.begun_ms)) / 1000)
             yield StoryEvent(
-                run.begun_ms, views.RUNNING, f"started on {run.worker} after waiting {waited}"
+                run.begun_ms, Status.RUNNING, f"started on {run.worker} after waiting {waited}"
             )
         yield StoryEvent(run.ended_ms, run.state, state_text(run, obstacle, now_ms))
 
@@ -195,7 +196,7 @@ def outstanding_sentence(
     with_progress: bool = False,
 ) -> str:
     """Summarize what a group is waiting for, and the effect on its chord."""
-    by_state: dict[str, list[TaskLine]] = {}
+    by_state: dict[Status, list[TaskLine]] = {}
     for part in tally.parts:
         by_state.setdefault(part.state, []).append(part)
     clauses = [
@@ -212,12 +213,12 @@ def _count_phrase(count: int, one: str, several: str) -> str:
     return f"{count:,} {one if count == 1 else several}"
 
 
-def _ended_clause(tally: GroupProgress, by_state: dict[str, list[TaskLine]]) -> str:
+def _ended_clause(tally: GroupProgress, by_state: dict[Status, list[TaskLine]]) -> str:
     size = f"{tally.size:,}" if tally.is_size_exact else f"at least {tally.size:,}"
     least = "" if tally.is_ended_exact else "At least "
     text = f"{least}{tally.ended:,} of {size} {'has' if tally.ended == 1 else 'have'} finished"
     wrong = []
-    for state in (*views.UNSUCCESSFUL, views.IGNORED):
+    for state in (*views.UNSUCCESSFUL, Status.IGNORED):
         if parts := by_state.get(state):
             errors = {each.error for each in parts}
             is_named = len(errors) == 1 and parts[0].error not in ("", "Ignore", "Reject")
@@ -227,11 +228,11 @@ def _ended_clause(tally: GroupProgress, by_state: dict[str, list[TaskLine]]) -> 
 
 
 def _queue_clauses(
-    by_state: dict[str, list[TaskLine]], obstacle: StallReason, now_ms: int
+    by_state: dict[Status, list[TaskLine]], obstacle: StallReason, now_ms: int
 ) -> Iterator[str]:
     for state, verbs in (
-        (views.WAITING, ("is waiting", "are waiting")),
-        (views.DEAD, ("is a dead letter", "are dead letters")),
+        (Status.QUEUED, ("is waiting", "are waiting")),
+        (Status.DEAD, ("is a dead letter", "are dead letters")),
     ):
         by_queue: dict[str, list[TaskLine]] = {}
         for part in by_state.get(state, ()):
@@ -239,12 +240,12 @@ def _queue_clauses(
         names = sorted(by_queue, key=lambda name: (not obstacle(name), -len(by_queue[name])))
         for name in names[:NAMED_MAX]:
             here, place = by_queue[name], f"queue {name}"
-            if state == views.WAITING:
+            if state == Status.QUEUED:
                 place = _queue(name, obstacle) + _waiting_reasons(here)
             yield f"{_count_phrase(len(here), *verbs)} in {place}"
         if others := sum(len(by_queue[name]) for name in names[NAMED_MAX:]):
             yield f"{_count_phrase(others, *verbs)} in other queues"
-    if parts := by_state.get(views.SCHEDULED):
+    if parts := by_state.get(Status.SCHEDULED):
         due = _due(max(part.due_ms or 0 for part in parts), now_ms)
         yield _count_phrase(len(parts), f"is {due}", f"are scheduled, the last {due}")
 
@@ -262,10 +263,10 @@ def _waiting_reasons(parts: Sequence[TaskLine]) -> str:
     return f" ({'; '.join(said)})"
 
 
-def _worker_clauses(by_state: dict[str, list[TaskLine]], now_ms: int) -> Iterator[str]:
+def _worker_clauses(by_state: dict[Status, list[TaskLine]], now_ms: int) -> Iterator[str]:
     for state, verbs in (
-        (views.RUNNING, ("has been running on", "are running on")),
-        (views.HELD, ("has been reserved by", "are reserved by")),
+        (Status.RUNNING, ("has been running on", "are running on")),
+        (Status.RESERVED, ("has been reserved by", "are reserved by")),
     ):
         if parts := by_state.get(state):
             workers = sorted({part.worker for part in parts})
@@ -276,16 +277,16 @@ def _worker_clauses(by_state: dict[str, list[TaskLine]], now_ms: int) -> Iterato
 
 
 def _missing_clauses(
-    tally: GroupProgress, by_state: dict[str, list[TaskLine]], obstacle: StallReason
+    tally: GroupProgress, by_state: dict[Status, list[TaskLine]], obstacle: StallReason
 ) -> Iterator[str]:
     if parts := [part for state in views.RETRYING for part in by_state.get(state, ())] or None:
         yield f"{len(parts):,} requested a retry, but no later attempt was found"
-    if parts := by_state.get(views.NOT_SENT):
+    if parts := by_state.get(Status.NOT_SENT):
         yield _count_phrase(len(parts), "has not been sent", "have not been sent")
     if not tally.unseen:
         return
     if tally.deep:
-        have = {part.queue for part in by_state.get(views.WAITING, ())}
+        have = {part.queue for part in by_state.get(Status.QUEUED, ())}
         name = max(tally.deep, key=lambda name: (name in have, bool(obstacle(name))))
         place = f"queue {name}" if name in have else _queue(name, obstacle)
         yield (
@@ -306,7 +307,7 @@ def _chord_outlook(
     Return "" if the group is not a chord, or if the body is simply waiting for the header to
     finish.
     """
-    if body is not None and body.state != views.NOT_SENT:
+    if body is not None and body.state != Status.NOT_SENT:
         text = f"The chord body {body.task} {state_text(body, obstacle, now_ms)}".rstrip(".") + "."
         # If a member failed but the body was sent, that member must have been retried successfully.
         is_repaired = body.sent_ms and any(part.state in views.UNSUCCESSFUL for part in tally.parts)
@@ -318,7 +319,7 @@ def _chord_outlook(
     if broken := [part for part in tally.parts if part.state in views.UNSUCCESSFUL]:
         text = f"The {name} will not run unless retries of the unsuccessful parts repair the chord."
         # A removed or lost task is finalized by a worker that consumes from its queue.
-        queues = {part.queue for part in broken if part.state in ("revoked", "lost")}
+        queues = {part.queue for part in broken if part.state in (Status.REVOKED, Status.LOST)}
         idle = sorted(queue for queue in queues if obstacle(queue) == NO_CONSUMER)
         if idle and tally.counted is not None and tally.counted < tally.size:
             text += f" The chord may not be marked as failed until queue {idle[0]} has a worker."
@@ -327,7 +328,7 @@ def _chord_outlook(
         return f"The {name} could not be sent: {error_text(body)}"
     if tally.counted is not None and tally.counted >= tally.size and not tally.is_sending:
         return f"All parts have been counted, but the {name} was not found." if body else ""
-    if views.IGNORED in states:
+    if Status.IGNORED in states:
         return "Celery does not count a part that raises Ignore, so the chord will not complete."
     if tally.is_sending:
         return (

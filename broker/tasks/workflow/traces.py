@@ -33,8 +33,8 @@ from broker.wire.task_ends import (
 )
 from broker.wire.tasks import EndedTask
 
-_ORDER: Final = (views.DEAD, *views.UNSUCCESSFUL, views.IGNORED, *views.IN_PROGRESS)
-_LAST: Final = ("merged", "success")
+_ORDER: Final = (Status.DEAD, *views.UNSUCCESSFUL, Status.IGNORED, *views.IN_PROGRESS)
+_LAST: Final = (Status.MERGED, Status.SUCCEEDED)
 
 
 class Trace(NamedTuple):
@@ -52,7 +52,7 @@ def trace_of_row(row: EndedTask) -> Trace:
     end = row.end
     line = _line(
         end,
-        state=outcome_of(end),
+        state=Status(outcome_of(end)),
         queue=row.queue,
         worker=end.worker,
         begun_ms=max(end.sent_ms, row.ended_ms - end.ran_us // 1000) if end.ran_us >= 0 else None,
@@ -71,10 +71,10 @@ def trace_of_message(message: MessageView, around: StatusContext) -> Trace:
     due_ms, holder = eta_ms(message), message.holder
     name, begun_ms = "", around.start_of(message)
     evidence = status.message_evidence(message, around.use_of, is_running=begun_ms is not None)
-    state, note = evidence.status.value, _note_for(message, evidence.status)
+    state, note = evidence.status, _note_for(message, evidence.status)
     if holder is not None and state in views.IN_PROGRESS:
         name = around.worker_of(message)
-        if state != views.SCHEDULED:
+        if state != Status.SCHEDULED:
             begun_ms = max(begun_ms or 0, holder.since_ms, due_ms or 0)
     line = _line(
         end,
@@ -143,9 +143,9 @@ def trace_of_result(task_id: str, data: bytes | None) -> Trace | None:
     """Return the trace of a stored result, or None unless the result has a final state."""
     stored = json_of(data, dict[str, Any]) or {}
     evidence = status.result_evidence({**stored, "status": str(stored.get("status"))}, time.time())
-    if (state := evidence.status.value) not in views.FINAL_STATES:
+    if (state := evidence.status) not in views.FINAL_STATES:
         return None
-    error = stored.get("result") if state != "success" else None
+    error = stored.get("result") if state != Status.SUCCEEDED else None
     error = error if isinstance(error, dict) else {}
     # The exception of an unsent task is another task's, and may repeat that task's secrets.
     if stored.get(status.UNSENT_FIELD) or error.get("exc_type") == CHORD_ERROR:
@@ -174,7 +174,7 @@ def unsent_line(follower: Follower) -> TaskLine:
     return TaskLine(
         task_id=follower.task_id,
         task=follower.task,
-        state=views.NOT_SENT,
+        state=Status.NOT_SENT,
         group_id=follower.group_id,
         group_index=follower.group_index if follower.group_index >= 0 else None,
     )
@@ -223,7 +223,7 @@ def is_settled(message: Trace, runs: list[Trace]) -> bool:
     """
     line, seen_ms = message.line, message.evidence.at_ms
     has_later_run = any(run.line.retries > line.retries for run in runs)
-    return line.state != views.DEAD and any(
+    return line.state != Status.DEAD and any(
         run.retries == line.retries
         and abs((run.sent_ms or 0) - (line.sent_ms or 0)) < status.SLACK_MS
         and (run.ended_ms or 0) >= seen_ms - status.SLACK_MS
@@ -243,7 +243,7 @@ def current_traces(traces: Iterable[Trace]) -> dict[str, Trace]:
 def current_line(traces: list[Trace], stored: list[Trace]) -> TaskLine:
     """Return a task's current state, given its traces and its stored result, if any."""
     (line,) = (each.line for each in current_traces(traces).values())
-    if line.state in (views.RUNNING, views.HELD):
+    if line.state in (Status.RUNNING, Status.RESERVED):
         # Ignore the stored result: the history gets a more detailed record within milliseconds.
         return line
     state = current_traces([*traces, *stored]).get(line.task_id, Trace(line)).line.state

@@ -3,8 +3,9 @@
 from collections import Counter
 from typing import Final
 
+from broker.tasks.model.status import Status
 from broker.tasks.workflow.graph import Node
-from broker.tasks.workflow.stage_views import REPLACED, STOPPING, TreeRow, urgency
+from broker.tasks.workflow.stage_views import STOPPING, TreeRow, urgency
 from broker.tasks.workflow.summaries import error_text
 
 TREE_ROWS_MAX: Final = 200
@@ -37,8 +38,10 @@ def _is_sent_by_code(node: Node) -> bool:
     """Return whether a task was sent by its parent's own code, and not as its next step."""
     if (parent := node.parent) is None or node.awaited or not parent.was_sent:
         return False
-    is_step = node.state == REPLACED and node.next is parent.next  # its heir has the planned ID
-    return not (is_step or parent.state == REPLACED or (parent.next and node.group))
+    is_step = (
+        node.state == Status.REPLACED and node.next is parent.next
+    )  # its heir has the planned ID
+    return not (is_step or parent.state == Status.REPLACED or (parent.next and node.group))
 
 
 def _group_of(node: Node) -> list[Node]:

@@ -3,11 +3,13 @@
 from collections.abc import Sequence
 from typing import Final
 
+from broker.tasks.model.status import Status
 from broker.tasks.workflow import stage_views as views
 from broker.tasks.workflow.errbacks import find_errbacks
 from broker.tasks.workflow.graph import Graph, Node
+from broker.tasks.workflow.stage_views import VerdictState
 from broker.tasks.workflow.traces import Trace
-from broker.tasks.workflow.views import RUNNING, UNKNOWN, UNLOCK, TaskLine
+from broker.tasks.workflow.views import UNLOCK, TaskLine
 
 ACCIDENTS: Final = ("expired", "dropped", "purged", "deleted with its queue")
 """How the reason of a revoked task starts if its removal was not aimed at that task."""
@@ -28,7 +30,7 @@ class Verdict:
         groups = {node.group for node in self.steps if node.count}
         tasks = [n for n in self.steps if n.count or not (n.group or n in groups)]
         self.gaps = list(gaps)
-        if any(node.state == UNKNOWN for node in tasks):
+        if any(node.state == Status.UNKNOWN for node in tasks):
             self.gaps.append(
                 "Some of the workflow's tasks were not found in the history or the queues."
             )
@@ -37,25 +39,28 @@ class Verdict:
                 "Some unsent steps may be omitted, because their message is too large, "
                 "is not JSON or was not kept."
             )
-        is_cut = any(node.state == views.NOT_RUN and node.next is None for node in tasks)
+        is_cut = any(node.state == Status.NOT_RUN and node.next is None for node in tasks)
         early = [node for node in tasks if is_cut and node.ends_chain]
         #: steps that have ended early, but for which a chord keeps waiting
         self.blockers = [node for node in early if node.chord_body]
         stops = [*filter(_is_stop, tasks), *self.blockers]
         failed = [node for node in tasks if node.state in views.FAILED]
-        self.state = views.SUCCESS if tasks else UNKNOWN
+        self.state = VerdictState.SUCCEEDED if tasks else VerdictState.UNKNOWN
         for state, self.causes in (
-            (views.FAILURE, failed if any(node.was_sent for node in failed) else []),
-            (views.STOPPED, stops),
-            (views.FAILURE, failed),  # chord bodies, without a part that explains their failure
-            (RUNNING, [node for node in tasks if node.state in views.ACTIVE]),
-            (UNKNOWN, []),
-            (views.ENDED_EARLY, early),
+            (VerdictState.FAILED, failed if any(node.was_sent for node in failed) else []),
+            (VerdictState.STOPPED, stops),
+            (
+                VerdictState.FAILED,
+                failed,
+            ),  # chord bodies, without a part that explains their failure
+            (VerdictState.RUNNING, [node for node in tasks if node.state in views.ACTIVE]),
+            (VerdictState.UNKNOWN, []),
+            (VerdictState.ENDED_EARLY, early),
         ):
             if (
                 self.causes
-                or (state == RUNNING and graph.is_changing)
-                or (state == UNKNOWN and self.gaps)
+                or (state == VerdictState.RUNNING and graph.is_changing)
+                or (state == VerdictState.UNKNOWN and self.gaps)
             ):
                 self.state = state
                 break
@@ -63,7 +68,7 @@ class Verdict:
     @property
     def failed_run(self) -> TaskLine | None:
         """The latest run that stopped the workflow by accident, or else a failed chord's body."""
-        if self.state not in (views.FAILURE, views.STOPPED):
+        if self.state not in (VerdictState.FAILED, VerdictState.STOPPED):
             return None
         bodies = [node.line for node in self.steps if node.line and not node.was_sent]
         lines = list(filter(None, map(_accident_of, self.causes))) or bodies

@@ -4,25 +4,15 @@ from typing import Final
 
 import msgspec
 
+from broker.tasks.model.status import Status
 from broker.wire.task_ends import REQUEUE_ERRORS, STATE_NAMES
 
-RUNNING: Final = "running"
-HELD: Final = "held"
-WAITING: Final = "waiting"
-SCHEDULED: Final = "scheduled"
-DEAD: Final = "dead"
-UNKNOWN: Final = "unknown"
-"""These states and the outcomes of finished runs make up the values of `Status`."""
-NOT_SENT: Final = "not_sent"
-
-RETRYING: Final = ("retry", *REQUEUE_ERRORS)
-IN_PROGRESS: Final = (RUNNING, HELD, WAITING, SCHEDULED)
-IN_QUEUES: Final = (*IN_PROGRESS, DEAD)
-FINAL_STATES: Final = tuple(name for name in STATE_NAMES if name != "retry")
-UNSUCCESSFUL: Final = ("failure", "lost", "revoked", "rejected", "expected")
+RETRYING: Final = (Status.RETRYING, *map(Status, REQUEUE_ERRORS))
+IN_PROGRESS: Final = (Status.RUNNING, Status.RESERVED, Status.QUEUED, Status.SCHEDULED)
+IN_QUEUES: Final = (*IN_PROGRESS, Status.DEAD)
+FINAL_STATES: Final = tuple(Status(name) for name in STATE_NAMES if name != Status.RETRYING)
+UNSUCCESSFUL: Final = (Status.FAILED, Status.LOST, Status.REVOKED, Status.REJECTED, Status.EXPECTED)
 """Final states that fail a task's chord and stop its chain."""
-IGNORED: Final = "ignored"
-"""Celery does not count an ignored task toward its chord."""
 
 UNLOCK: Final = "celery.chord_unlock"
 GROUP: Final = "celery.group"
@@ -41,7 +31,7 @@ class TaskLine(msgspec.Struct, frozen=True, kw_only=True):
 
     task_id: str
     task: str = ""  #: task name
-    state: str
+    state: Status
     """For a finished run: success, failure, retry, crashed, rejected, revoked, lost, ignored or
     merged. For a message: scheduled, waiting, held (reserved by a worker), running or dead.
     Otherwise: not_sent or unknown.
@@ -69,7 +59,7 @@ class StoryEvent(msgspec.Struct, frozen=True):
     """An event in a task's timeline."""
 
     at_ms: int | None  #: null for the current state
-    state: str  #: the task's state after the event
+    state: Status  #: the task's state after the event
     text: str
 
 
@@ -77,7 +67,7 @@ class TaskList(msgspec.Struct, frozen=True, kw_only=True):
     """Tasks in their current state, with those that need attention first."""
 
     tasks: list[TaskLine] = []  #: at most `limit` tasks
-    states: dict[str, int] = {}  #: number of tasks in each state, including unlisted ones
+    states: dict[Status, int] = {}  #: number of tasks in each state, including unlisted ones
 
 
 class GroupStory(msgspec.Struct, frozen=True, kw_only=True):

@@ -17,6 +17,7 @@ import msgspec
 
 from broker.client import Client
 from broker.tasks.model.chord_keys import CHORD_KEY
+from broker.tasks.model.status import Status
 from broker.tasks.workflow import views
 from broker.tasks.workflow.groups import GroupCollector
 from broker.tasks.workflow.history import HistoryReader, SearchBudget
@@ -137,7 +138,7 @@ class WorkflowFinder:
         is_chord = group.body is not None or group.counted is not None
         name = "" if group.body is None or group.body.task == GROUP else group.body.task
         names = Counter(each.task for each in parts if each.task).most_common(1)
-        state = next((each.state for each in parts), views.UNKNOWN)
+        state = next((each.state for each in parts), Status.UNKNOWN)
         return Workflow(
             id=id,
             kind=kinds.CHORD if is_chord else kinds.GROUP,
@@ -148,7 +149,7 @@ class WorkflowFinder:
             size=group.size,
             is_exact=group.is_size_exact and collector.is_ended_exact,
             is_failed_exact=collector.is_failed_exact,
-            state=views.UNKNOWN if state in ("success", "merged") else state,
+            state=Status.UNKNOWN if state in (Status.SUCCEEDED, Status.MERGED) else state,
             waits_for=collector.outstanding,
         )
 
@@ -163,7 +164,7 @@ class WorkflowFinder:
         done = {
             each.group_id or each.task_id  # a group is one step
             for each in runs
-            if each.state == "success" and each.task_id != line.task_id
+            if each.state == Status.SUCCEEDED and each.task_id != line.task_id
         }
         return Workflow(
             id=line.task_id,
@@ -184,7 +185,7 @@ class WorkflowFinder:
 
 
 def _is_open(group: GroupStory, is_chord_open: bool) -> bool:
-    if group.body is not None and group.body.state != views.NOT_SENT:
+    if group.body is not None and group.body.state != Status.NOT_SENT:
         return False
     if group.counted is not None:
         return is_chord_open

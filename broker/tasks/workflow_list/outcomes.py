@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from broker.client import Client
 from broker.client.session.checks import chunked
+from broker.tasks.model.status import Status
 from broker.tasks.workflow import stage_views as views
 from broker.tasks.workflow.graph import Graph, Node
 from broker.tasks.workflow.history import (
@@ -24,10 +25,11 @@ from broker.tasks.workflow.history import (
     latest_ended,
     read_failure,
 )
+from broker.tasks.workflow.stage_views import VerdictState
 from broker.tasks.workflow.traces import Trace, trace_of_row
 from broker.tasks.workflow.verdict import Verdict, evident_failure
 from broker.tasks.workflow.views import TaskLine
-from broker.wire.task_ends import EXPECTED, FAILED, FINAL_STATES, STOPPED
+from broker.wire.task_ends import FAILED, FINAL_STATES, STOPPED
 from broker.wire.tasks import ROOTS_MAX, EndedTask, TaskFilter
 
 PAGE: Final = 250
@@ -136,6 +138,6 @@ class WorkflowOutcomes:
 
 def _is_canceled(verdict: Verdict, id: str) -> bool:
     """A job has finished if its last step raises an expected error, but not if it was merged."""
-    if verdict.state == views.STOPPED:
-        return any(node.state != EXPECTED or node.next for node in verdict.causes)
-    return any(node.id == id and node.state == "merged" for node in verdict.steps)
+    if verdict.state == VerdictState.STOPPED:
+        return any(node.state != Status.EXPECTED or node.next for node in verdict.causes)
+    return any(node.id == id and node.state == Status.MERGED for node in verdict.steps)

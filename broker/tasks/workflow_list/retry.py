@@ -5,6 +5,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from broker.client import Client, TaskRun
+from broker.tasks.model.status import Status
 from broker.tasks.repair.failed_runs import ProgressReporter
 from broker.tasks.repair.retry import RUNS_MAX, Selection, Verdict, select_retries
 from broker.tasks.repair.retry_effects import EffectReader
@@ -12,14 +13,16 @@ from broker.tasks.workflow.graph import Graph
 from broker.tasks.workflow.history import SearchBudget
 from broker.tasks.workflow.reader import WorkflowReader
 from broker.tasks.workflow.verdict import Verdict as WorkflowVerdict
-from broker.wire.task_ends import EXPECTED, STATE_NAMES, is_failed_body
+from broker.wire.task_ends import STATE_NAMES, is_failed_body
 from broker.wire.tasks import TaskFilter
 
 MARGIN_MS: Final = 60_000
 """How long before the first run of a workflow its failed chord body may have been recorded."""
 _STOPPED: Final = {
-    "revoked": "was revoked or has expired, so it and its later steps must be sent again",
-    EXPECTED: "raised an error that it declares in `throws`: retry it with the state 'expected'",
+    Status.REVOKED: "was revoked or has expired, so it and its later steps must be sent again",
+    Status.EXPECTED: (
+        "raised an error that it declares in `throws`: retry it with the state 'expected'"
+    ),
 }
 _BLOCKS_CHORD: Final = "raised Ignore or ended its chain early, so its chord is still waiting"
 _UNSENT: Final = (Verdict.WITHOUT_MESSAGE, Verdict.WITHOUT_QUEUE, Verdict.UNVERIFIED)

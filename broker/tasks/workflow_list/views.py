@@ -4,6 +4,8 @@ from typing import Final
 
 import msgspec
 
+from broker.tasks.model.status import Status
+
 CHORD: Final = "chord"
 GROUP: Final = "group"
 CHAIN: Final = "chain"
@@ -23,7 +25,7 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True):
     size: int  #: number of parts, or of steps; a group within a chain's remaining steps is one step
     is_exact: bool  #: false if `finished` and `size` are lower bounds
     is_failed_exact: bool = True  #: false if the outcome of some finished parts is unknown
-    state: str  #: state of the task that most needs attention, as in `TaskLine.state`
+    state: Status  #: state of the task that most needs attention, as in `TaskLine.state`
     waits_for: str  #: human-readable explanation
 
 
@@ -32,7 +34,7 @@ class FailedStep(msgspec.Struct, frozen=True):
 
     task_id: str
     task: str
-    state: str  #: failure, rejected, lost, revoked or ignored
+    state: Status  #: failure, rejected, lost, revoked or ignored
     error: str  #: exception class name
     message: str
     ended_ms: int

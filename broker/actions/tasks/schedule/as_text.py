@@ -16,6 +16,7 @@ from broker.actions.tasks.schedule.views import (
 from broker.health.schedules import SHOWN_MAX
 from broker.tables import Columns, fields, format_item_table, format_listing, with_short_names
 from broker.tasks.model.labels import label_of
+from broker.tasks.model.status import Status
 from broker.text.formatting import age_text, printable, timestamp_text
 
 NO_SCHEDULER: Final = (
@@ -123,13 +124,21 @@ def _result(entry: EntryView) -> str | None:
         return f"not sent: {entry.fault}" if entry.fault else None
     if (run := entry.runs[0]).failure and run.failure.task_id != run.task_id:
         return _outcome(run)
-    if entry.last.state == "success" and run.state in (RunState.UNFINISHED, RunState.CANCELED):
+    if entry.last.state == Status.SUCCEEDED and run.state in (
+        RunState.UNFINISHED,
+        RunState.CANCELED,
+    ):
         return f"workflow {run.state.value}"
-    if entry.last.state == "success" and run.state is RunState.UNKNOWN:
+    if entry.last.state == Status.SUCCEEDED and run.state is RunState.UNKNOWN:
         return "succeeded, workflow not checked"
-    if entry.last.state in ("failure", "lost", "rejected") and run.state is RunState.FINISHED:
+    if (
+        entry.last.state in (Status.FAILED, Status.LOST, Status.REJECTED)
+        and run.state is RunState.FINISHED
+    ):
         return "succeeded after a retry"
-    why = run_error_text(entry.last) or ("" if entry.last.state == "success" else entry.last.note)
+    why = run_error_text(entry.last) or (
+        "" if entry.last.state == Status.SUCCEEDED else entry.last.note
+    )
     return label_of(entry.last.state) + (f": {why}" if why else "")
 
 

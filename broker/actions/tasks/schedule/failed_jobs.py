@@ -13,6 +13,7 @@ from broker.client.session.checks import chunked
 from broker.health.rules import ScheduleWarning
 from broker.health.schedules import FAILED, FAILED_ADVICE, unchecked_warning, vhost_text
 from broker.tasks.model.labels import label_of
+from broker.tasks.model.status import Status
 from broker.text.formatting import age_text, excerpt
 from broker.wire.tasks import ROOTS_MAX
 
@@ -69,7 +70,7 @@ def _warning(vhost: str, entry: EntryView) -> ScheduleWarning | None:
     elif (step := run.failure) is None:
         what = f"could not be sent {_ago(run.sent_ms)}"
     else:
-        why = step.message.split()[0].rstrip(",") if step.state == "revoked" else step.error
+        why = step.message.split()[0].rstrip(",") if step.state == Status.REVOKED else step.error
         what = f"failed {_ago(step.ended_ms)} in {excerpt(step.task, 120)}"
         what, step_id = f"{what}: {excerpt(why or label_of(step.state))}", step.task_id
     job = f"'{excerpt(entry.name, 120)}' of {excerpt(entry.scheduler)}{vhost_text(vhost)}"

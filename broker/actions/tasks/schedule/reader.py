@@ -37,10 +37,11 @@ from broker.errors import PreconditionFailed
 from broker.health.schedules import absent_text
 from broker.tasks import selection
 from broker.tasks.lookup.scheduled import by_due_time, newest_calls
+from broker.tasks.model.status import Status
 from broker.tasks.workflow.history import HistoryReader, SearchBudget
 from broker.tasks.workflow.queues import PAGE, QueueReader
 from broker.tasks.workflow.traces import current_traces, json_of
-from broker.tasks.workflow.views import UNKNOWN, TaskLine
+from broker.tasks.workflow.views import TaskLine
 from broker.text.formatting import age_text, excerpt
 from broker.wire.locks import LockView
 from broker.wire.tasks import ROOTS_MAX, TaskFilter
@@ -220,7 +221,7 @@ class ScheduleReader:
             wanted = TaskFilter(task_id=id, since_ms=max(0, sent[id] - CLOCK_SKEW_MS))
             traces |= current_traces(past.runs(wanted, 1).traces)
         traces |= current_traces(past.results([id for id in sent if id not in traces]))
-        lines = {id: TaskLine(task_id=id, state=UNKNOWN) for id in sent}
+        lines = {id: TaskLine(task_id=id, state=Status.UNKNOWN) for id in sent}
         lines |= {id: self._with_queue_note(trace.line) for id, trace in traces.items()}
         return [replace(e, last=lines.get(e.runs[0].task_id)) if e.runs else e for e in read]
 

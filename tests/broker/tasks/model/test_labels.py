@@ -24,7 +24,7 @@ def test_manual_has_the_same_labels() -> None:
     assert {label: tuple(values.split("`, `")) for label, values in rows} == LABELS
 
 
-@pytest.mark.parametrize("status", Status)
+@pytest.mark.parametrize("status", list(Status)[: list(Status).index(Status.NOT_SENT)])
 def test_status_has_one_label_under_both_of_its_names(status: Status) -> None:
     label = label_of(status.value)
     assert status.value in LABELS[label]

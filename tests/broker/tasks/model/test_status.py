@@ -144,8 +144,9 @@ def test_celery_style_status_agrees_with_matching_result(found, stored, spelling
 
 
 def test_history_and_timeline_states_match_status_enum():
-    spelled = {*STATE_NAMES, *REQUEUE_ERRORS, *views.IN_QUEUES, views.UNKNOWN}
-    assert spelled == {each.value for each in Status}
+    spelled = {*STATE_NAMES, *REQUEUE_ERRORS, *views.IN_QUEUES, Status.UNKNOWN}
+    of_steps = {Status.NOT_SENT, Status.NOT_RUN, Status.REPLACED, Status.TRIGGERED}
+    assert spelled == set(Status) - of_steps
 
 
 @pytest.mark.parametrize("date_done", ["1970-01-02T00:00:00Z", "1970-01-02T01:00:00+01:00"])
