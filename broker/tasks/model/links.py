@@ -11,6 +11,7 @@ from uuid import UUID
 
 import msgspec
 
+from broker.tasks.model.followers import followers_in
 from broker.tasks.model.headers import parse_time_ms
 from broker.tasks.model.task_json import UNREADABLE, decode_task_json
 from broker.tasks.model.workflows import (
@@ -20,7 +21,7 @@ from broker.tasks.model.workflows import (
     parse_links,
     parse_signature,
 )
-from broker.wire.task_ends import sanitize_name
+from broker.wire.task_ends import Follower, sanitize_name
 
 REPAIRS_PART: Final = "raftmq_repairs_part"
 """Header that names the chord part that a retry replaces, as (group id, failed task id).
@@ -34,6 +35,8 @@ SUMMARY: Final = "raftmq_links"
 
 Clients before 0.6.0 do not set it.
 """
+FOLLOWERS: Final = "raftmq_followers"
+"""The property with the `Follower`s of such a task as JSON, by which its workflow is found."""
 
 
 class Links(NamedTuple):
@@ -82,11 +85,25 @@ def read_links(
 
 
 def link_summary(headers: Mapping[str, Any], embed: dict[str, Any]) -> dict[str, str]:
-    """Return the `SUMMARY` property for a task with these links, or nothing if they are invalid."""
+    """Return `SUMMARY` and `FOLLOWERS` for a task's links, or nothing if they are invalid."""
     try:
-        return {SUMMARY: msgspec.json.encode(_embedded_links(headers, embed)).decode()}
+        return {
+            SUMMARY: msgspec.json.encode(_embedded_links(headers, embed)).decode(),
+            FOLLOWERS: msgspec.json.encode(
+                followers_in(embed, sanitize_name(headers.get("group")))
+            ).decode(),
+        }
     except UNREADABLE:
         return {}
+
+
+def read_followers(properties: Mapping[str, Any]) -> tuple[Follower, ...] | None:
+    """Return the content of a message's `FOLLOWERS`, or None if it is missing or invalid."""
+    if isinstance(listed := properties.get(FOLLOWERS), str):
+        with suppress(*UNREADABLE):
+            followers: tuple[Follower, ...] = decode_task_json(listed, tuple[Follower, ...])
+            return followers
+    return None
 
 
 def read_body_links(signature: bytes) -> Links:
