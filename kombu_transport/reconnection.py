@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
 from math import inf
 from typing import Any, Final
@@ -22,6 +23,9 @@ logger = logging.getLogger(__name__)
 
 WORKER_MARK: Final = "raftmq_is_worker"
 """The attribute of the `kombu.Connection` objects that a worker's consumer depends on."""
+
+FOLLOWING_WORKER: Final = ContextVar("raftmq_following_worker", default="")
+"""The name of the worker that is opening the connection on which it follows cancellations."""
 
 POLL_S: Final = 0.25
 """Interval at which a waiting caller checks whether it should stop."""

@@ -19,6 +19,7 @@ from broker.client import Client
 from broker.client.session import proven_logins
 from broker.client.session.url import TLS_SCHEME
 from broker.errors import RaftMQError
+from broker.wire.cancellations import FOLLOWER
 from kombu_transport import url
 from kombu_transport.channel import EXCHANGE_TYPES, Channel
 from kombu_transport.config import options
@@ -30,7 +31,7 @@ from kombu_transport.publishing import quorum_queues
 from kombu_transport.publishing.missing_queues import QueueMissing
 from kombu_transport.publishing.sending import IS_BEAT
 from kombu_transport.publishing.task_call import current_call
-from kombu_transport.reconnection import WORKER_MARK, Reconnection
+from kombu_transport.reconnection import FOLLOWING_WORKER, WORKER_MARK, Reconnection
 from kombu_transport.runtime.link import masked_url
 from kombu_transport.runtime.shutdown import abort_if_shutting_down
 from kombu_transport.runtime.which_broker import RaftMQTransport
@@ -143,6 +144,8 @@ class Transport(base.Transport, RaftMQTransport):
             is_limited=options.limits_reconnecting(client.transport_options),
         )
         broker = Client(url.render(address), keeps_reconnecting=reconnection, **arguments)
+        if worker := FOLLOWING_WORKER.get():
+            broker.properties[FOLLOWER] = worker
         try:
             if (call := current_call()) is None:
                 broker.open(timeout)

@@ -64,6 +64,7 @@ class ResultPut(ToResults, ClientCommand, frozen=True, tag=110):
     fence_key: bytes = b""  #: the counter that holds the fence
     token: int = 0
     fence: int = 0
+    is_reserved: bool = False  #: part of a cancellation, which may exceed the store's limit
 
 
 class DeleteResult(OnResult, frozen=True, tag=31):

@@ -21,8 +21,9 @@ from broker.system.native_threads import green_library, thread_ids
 from broker.system.signatures import read_signature
 from kombu_transport.check.task_options import may_receive
 from kombu_transport.runtime.async_resources import close_resources
-from kombu_transport.runtime.async_runs import ASYNC_MARK, AsyncRun, Process, is_async
+from kombu_transport.runtime.async_runs import ASYNC_MARK, CURRENT_RUN, AsyncRun, Process, is_async
 from kombu_transport.runtime.thread_state import as_current_task
+from kombu_transport.worker.deploys.checkpoints import stop_if_canceled
 from kombu_transport.worker.failures.dead_letters import requeues_on_timeout
 
 _WORKER_LIMITS: Final = "_raftmq_worker_limits"  #: an application's attribute
@@ -59,7 +60,10 @@ def async_task[**P, T](function: Callable[P, Coroutine[Any, Any, T]]) -> Callabl
         task = get_current_task()
         is_bound = task is None and args and isinstance(args[0], Task)  # a test has called `run`
         with as_current_task(args[0], cast(Any, args[0]).request) if is_bound else nullcontext():
-            return cast(T, AsyncRun(function(*args, **kwargs)).wait(_time_limits(task)))
+            call = AsyncRun(function(*args, **kwargs))
+            if task is not None and is_async(task) and CURRENT_RUN.get() is None:
+                call.before_start = partial(stop_if_canceled, task.app, task.request)
+            return cast(T, call.wait(_time_limits(task)))
 
     # Celery checks a call's arguments against this. Other decorators may add arguments.
     if not hasattr(function, "__wrapped__"):

@@ -56,6 +56,7 @@ from kombu_transport.runtime.tenants import delivered_scope, scope_of_call
 from kombu_transport.runtime.thread_parents import HAS_ENDED, HOLDS, current_holds
 from kombu_transport.runtime.thread_state import as_current_task
 from kombu_transport.runtime.which_broker import is_raftmq_app
+from kombu_transport.worker.deploys.checkpoints import stop_if_canceled
 from kombu_transport.worker.deploys.signatures import DECLARED_RUN, arguments_as_sent, declared_run
 
 # --- Lock names ---
@@ -261,6 +262,8 @@ class SingletonTask(DecoratedTask[Arguments, Result]):
                 while not acquire(self, lock, began):
                     lock = self._singleton_lock(hold)  # its client may have failed
             hold.lock = lock.latest()  # a coroutine can check it in another thread
+            if is_delivered:
+                stop_if_canceled(self.app, hold.request)
             result = call()
             with hiding_name(hold.is_secret):
                 release_after_success(self.app, lock)

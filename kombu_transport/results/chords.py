@@ -39,7 +39,7 @@ from broker.errors import (
 )
 from broker.tasks.model.chord_keys import KEY_FIELD
 from broker.tasks.model.links import REPAIRS_PART, mark_chord_parts
-from broker.tasks.model.workflows import tasks_in
+from broker.tasks.model.workflows import ids_led_to, tasks_in
 from broker.wire.queues import DEATHS
 from kombu_transport import errors
 from kombu_transport import url as urls
@@ -59,6 +59,7 @@ from kombu_transport.results.chord_watch import (
 from kombu_transport.results.consumer import leaf_results
 from kombu_transport.results.states import StoredState
 from kombu_transport.results.unconfirmed import GOES_AHEAD, UnconfirmedWrites
+from kombu_transport.runtime.canceled_workflows import is_any_canceled
 from kombu_transport.runtime.retry_policy import SpaceWait
 from kombu_transport.runtime.shutdown import is_draining
 from kombu_transport.runtime.thread_state import as_current_task
@@ -70,6 +71,7 @@ from kombu_transport.worker.outcome.unsent_steps import (
     MAY_WAIT_FOR_CHORD,
     ChordBlocked,
     Unreported,
+    revoke_body,
 )
 from kombu_transport.worker.step_keys import body_steps
 
@@ -96,6 +98,10 @@ _ABORTED = "-aborted"
 
 class _AlreadyEnded(Exception):
     """Another worker has taken over the claim, and has ended the chord."""
+
+
+class _Canceled(Exception):
+    """The chord's workflow is canceled, so it needs neither its values nor a repair."""
 
 
 class ChordMixin:
@@ -438,6 +444,8 @@ class ChordMixin:
             values = self._header_values(group_id, key, body, count, gaps)
         except _AlreadyEnded:
             return
+        except _Canceled:
+            revoke_body(self, body)
         except ChordError as error:
             logger.exception("chord %r: a header task failed", group_id)
             self.chord_error_from_stack(body, error)
@@ -476,6 +484,9 @@ class ChordMixin:
 
         If the chord is repairable, the ids of its failed parts are appended to `gaps`.
         """
+        if is_any_canceled(self.app, ids_led_to("", "", {"chord": body})):
+            progress = self.ensured(methodcaller("chord_progress", key))
+            raise _AlreadyEnded if progress is None or progress.ended else _Canceled
         saved = self._saved_header(group_id, key, body)
         if saved is None:
             parts = self.ensured(lambda results: results.chord_values(key))

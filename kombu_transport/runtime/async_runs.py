@@ -245,6 +245,7 @@ class AsyncRun(Executor):
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         self.coroutine = coroutine
+        self.before_start: Callable[[], None] | None = None  #: runs once the loop is free
         self.caller: CallerState | None = CallerState()  #: None once the run has ended
         self.stopped_at: float | None = None
         self.deadline = inf  #: the time of the hard limit or the termination
@@ -468,6 +469,8 @@ class AsyncRun(Executor):
 
     async def _main(self) -> None:
         try:
+            if self.before_start is not None:
+                self.before_start()
             adopt_locals()
             send_queries_to(self)
             # A left-over tenant here would hide the one that the task selects for its queries.

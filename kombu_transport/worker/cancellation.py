@@ -24,6 +24,7 @@ from kombu_transport.patching import Patch
 from kombu_transport.runtime import shared_memory
 from kombu_transport.runtime.shared_memory import REVOKED_BYTES
 lazy from broker.wire.queues import task_key
+lazy from kombu_transport.runtime.canceled_workflows import is_canceled
 
 _SIZE: Final = 8  #: size of a task key in bytes
 REVOKED_TASKS_MAX: Final = REVOKED_BYTES // _SIZE
@@ -101,7 +102,7 @@ def _is_revoked(key: int) -> bool:
 
 
 def is_cancelled() -> bool:
-    """Return whether the current task has been revoked, and so should clean up and stop.
+    """Return whether the current task has been revoked or its workflow canceled, so it should stop.
 
     The check is local and makes no network call, so it is cheap enough for every loop iteration. To
     make `get()` raise, stop by raising `celery.exceptions.TaskRevokedError`. Outside of a worker,
@@ -112,7 +113,9 @@ def is_cancelled() -> bool:
 
 
 def has_revoked_request(task: Any) -> bool:
-    return task.request.id is not None and _is_revoked(_key_of(task.request.id))
+    if (context := task.request).id is None:
+        return False
+    return _is_revoked(_key_of(context.id)) or is_canceled(task.app, context)
 
 
 CANCELLATION_PATCHES: Final = (

@@ -21,6 +21,7 @@ from kombu.utils.functional import maybe_list
 
 from broker.wire.queues import task_key
 from kombu_transport.runtime import shared_memory
+from kombu_transport.runtime.canceled_workflows import forget_canceled
 from kombu_transport.worker.cancellation import mark_keys_revoked
 
 _notified: Final[OrderedDict[int, float]] = OrderedDict()
@@ -56,6 +57,7 @@ def forget_revocations() -> None:
     """Forget all revoked tasks, once no worker runs in this process."""
     for each in (_notified, worker_state.revoked, worker_state.revoked_stamps):
         each.clear()
+    forget_canceled()
     if (memory := shared_memory.current) is not None:
         memory.revoked[: shared_memory.REVOKED_BYTES] = bytes(shared_memory.REVOKED_BYTES)
 

@@ -95,6 +95,8 @@ class Session:
 
         A client that runs inside a node sets this to that node's address.
         """
+        self.properties: dict[str, str] = {}
+        """Further client properties, which every node stores with the session."""
         self.leaves_at_once = False
         """Whether frames bypass libzmq and go straight to the kernel. See `PlaintextLink`."""
         link_factory(self.address)  # fail early if a TLS file is unusable
@@ -324,6 +326,7 @@ class Session:
                 "name": self.name,
                 "program": program_name(sys.argv),
                 PID_NAMESPACE: pid_namespace(),
+                **self.properties,
             },
             lease_clock=lease_clock,
         )

@@ -28,9 +28,13 @@ from broker.wire.access import (
     Role,
 )
 from broker.wire.base import displayable_table
+from broker.wire.cancellations import TAIL_KEY, decode_tail
 from broker.wire.keys import PurgeStep
 from broker.wire.running_tasks import AUDIT_NAMES, CHANGES, INBOX_KEY, decode_request
 from broker.wire.task_ends import DESCRIPTION_KEY, RESULT_KEY
+
+CANCEL_WORKFLOW: Final = "cancel workflow"
+_AUDITED_KEYS: Final = (INBOX_KEY, TAIL_KEY)
 
 ADMIN_ACTIONS: Final[Mapping[type, str]] = {
     p.SetUser: "set user",
@@ -121,7 +125,7 @@ class AuditLog:
         if kind in ADMIN_ACTIONS:
             return kind not in DRY_RUN_OPERATIONS or bool(operation.ids)
         if kind is p.PutResult:
-            return operation.key.startswith(INBOX_KEY) and bool(_action_name(operation))
+            return operation.key.startswith(_AUDITED_KEYS) and bool(_action_name(operation))
         if kind is p.PutCached:
             if operation.purpose is None or operation.purpose.verb not in SCHEDULE_ACTIONS:
                 return False
@@ -145,6 +149,11 @@ class AuditLog:
                     seq in asked and asked[seq].did in SCHEDULE_ACTIONS.values()
                 ):
                     del asked[seq]  # the compare-and-set failed, and the client will repeat it
+                    continue
+                case p.Replied(seq=seq, value=False) if (
+                    seq in asked and asked[seq].did == CANCEL_WORKFLOW
+                ):
+                    del asked[seq]  # likewise
                     continue
                 case p.Replied(seq=seq, value=[_, _, _, _] as step) if (
                     seq in asked and asked[seq].did == ADMIN_ACTIONS[p.PurgeKey]
@@ -274,6 +283,8 @@ def _is_http_session(local: LocalSession) -> bool:
 def _action_name(operation: Any) -> str:
     """Return the name under which an operation is recorded, or "" for a worker's dry run."""
     if isinstance(operation, p.PutResult):
+        if operation.key == TAIL_KEY:
+            return CANCEL_WORKFLOW
         request = decode_request(operation.value)
         if request is None or (request.dry_run and request.verb in CHANGES):
             return ""
@@ -290,6 +301,12 @@ def _fields(operation: msgspec.Struct) -> dict[str, Any]:
     """
     if isinstance(operation, p.SetWebhook):
         return {"heartbeat": operation.heartbeat}  # the URL is a secret
+    if isinstance(operation, p.PutResult) and operation.key == TAIL_KEY:
+        try:
+            ids = decode_tail(operation.value).ids
+        except ValueError:
+            ids = []
+        return displayable_table({"id": ids[0]} if len(ids) == 1 else {"ids": len(ids)})
     if isinstance(operation, p.PutResult) and (request := decode_request(operation.value)):
         named = {"id": request.task_id, "name": request.worker, "queue": request.queue}
         given = {**named, "concurrency": request.concurrency}

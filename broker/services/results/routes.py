@@ -153,11 +153,16 @@ def _check_fields(operation: ResultOperation, config: Config) -> None:
 
 
 def result_plan(
-    caller: plans.Caller, epoch: int, operation: ResultOperation, config: Config
+    caller: plans.Caller,
+    epoch: int,
+    operation: ResultOperation,
+    config: Config,
+    *,
+    is_reserved: bool = False,
 ) -> plans.Plan:
     """Return a plan with the commands or queries needed to execute a result operation.
 
-    `epoch` is the current epoch of the caller's session.
+    `epoch` is the current epoch of the caller's session. For `is_reserved`, see `ResultPut`.
     """
     if not isinstance(operation, p.OnResult):
         return _lookup_plan(caller, epoch, operation, config)
@@ -168,6 +173,8 @@ def result_plan(
         case p.PutResult():  # first, because nearly every task sends one
             name = operation.key
             fields = {"key": key_digest(vhost, name), "is_of_task": _is_task_key(name)}
+            if is_reserved:
+                fields["is_reserved"] = True
             if operation.token or operation.fence:
                 fields["fence_key"] = fence_digest(fields["key"], operation.message)
         case p.GetChordValues(group=name, start=start, progress=progress):

@@ -18,6 +18,7 @@ from broker.services.results.machine import Progress, ResultMachine
 from broker.services.results.open_chords import find_open_chords
 from broker.services.results.records import ENDED
 from broker.services.results.watchers import Watchers, WatchingSession
+from broker.wire import cancellations
 from broker.wire.commands import command_id
 from broker.wire.effects import SessionGone, ValueStored
 from broker.wire.erasure import FIND_RESULTS, ErasableQuestion, ErasableStep
@@ -28,6 +29,7 @@ from broker.wire.results import (
     FoundChords,
     OldResults,
     PurgeResults,
+    PutResult,
     ResultCommand,
     ResultOperation,
     ResultsSeal,
@@ -124,7 +126,13 @@ class ResultService(Service):
         if is_purge and (why := self._cluster.lacks(Release.V0_6)):
             raise OperationRefused(Code.PRECONDITION_FAILED, why)
         epoch = self._sessions.by_session[caller.session].epoch
-        return routes.result_plan(caller, epoch, operation, self._cluster.config)
+        is_reserved = (
+            type(operation) is PutResult
+            and operation.key.startswith(cancellations.PREFIX)
+            and not self._cluster.lacks(Release.V0_6)
+        )
+        config = self._cluster.config
+        return routes.result_plan(caller, epoch, operation, config, is_reserved=is_reserved)
 
     def execute_effect(self, entry: AppliedEntry, effect: ValueStored) -> None:
         """Send a key's new value to the sessions that are watching the key."""

@@ -95,6 +95,37 @@ def chords_after(links: dict[str, Any]) -> list[str]:
     return list(groups)
 
 
+def ids_led_to(task_id: object, group_id: object, links: object) -> Iterator[str]:
+    """Yield the IDs of a task and its group, and of every task and group that it leads to.
+
+    A task is a step of the workflow of each of these IDs, which may repeat.
+    """
+    if task_id:
+        yield str(task_id)
+    if group_id:
+        yield str(group_id)
+    if not (isinstance(links, dict) and (links.get("chain") or links.get("chord"))):
+        return
+    # A worker calls this for every step, so it does not build a `Signature` for each node.
+    left, seen = [links.get("chord"), links.get("chain")], set()
+    while left:
+        if isinstance(each := left.pop(), list | tuple):
+            left += each
+        elif isinstance(each, dict):
+            options = _as_dict(each.get("options"))
+            if id := options.get("task_id"):
+                yield str(id)
+            if (group := options.get("group_id")) and (group := str(group)) not in seen:
+                yield group
+                if body := options.get("chord"):  # each part has a copy
+                    seen.add(group)
+                    left.append(body)
+            if chain := options.get("chain"):
+                left.append(chain)
+            if each.get("subtask_type"):
+                left += map(_as_dict(each.get("kwargs")).get, ("tasks", "header", "body"))
+
+
 def _steps_of(chain: object) -> Sequence[Any]:
     return chain[::-1] if isinstance(chain, list | tuple) else ()  # Celery stores them in reverse
 

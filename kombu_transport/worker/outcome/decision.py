@@ -280,9 +280,13 @@ def _copy_first_call(facts: Facts) -> Decision[Plan]:
     is_current = is_final and first.origin is not Origin.NONE
     if may_wait and not is_current and (yield Read.FIRST_CALL_IS_UNFINISHED):
         return _REQUEUE
+    if is_final and first.outcome.state != states.REVOKED:
+        return copy(first.outcome)
+    first_id, end = ("", "revoked") if is_final else (yield Read.FIRST_CALL_END)
+    if end == "revoked" and facts.is_readable and (yield Read.FIRST_CALL_IS_CANCELED):
+        return Plan(steps=(PlanStep.SEND_AGAIN,))  # its own workflow is not canceled
     if is_final:
         return copy(first.outcome)
-    first_id, end = yield Read.FIRST_CALL_END
     if end == "ignored" and may_wait and facts.stores_result:
         return _REQUEUE  # the task replaced itself, and its replacement stores the result
     if end == "success" and not (facts.stores_result or facts.passes_value):

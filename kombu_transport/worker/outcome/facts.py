@@ -145,6 +145,7 @@ class Facts(NamedTuple):
     is_marked: bool = False  #: the broker has delivered it only to be finalized
     is_dead_letter: bool = False
     is_revoked: bool = False
+    is_readable: bool = True  #: the worker has its arguments and links
     stores_result: bool = True
     passes_value: bool = False  #: a successor or a chord uses its return value
 
@@ -166,6 +167,7 @@ class Read(Enum):
     FIRST_CALL_RESULT = auto()
     FIRST_CALL_IS_UNFINISHED = auto()
     FIRST_CALL_END = auto()
+    FIRST_CALL_IS_CANCELED = auto()
     # These also change something, and answer whether that was possible.
     ADOPT_RUN = auto()
     CLAIM_LOSS = auto()
@@ -180,6 +182,7 @@ class PlanStep(Enum):
     DEAD_LETTER = auto()
     SEND_SUCCESSORS = auto()
     SEND_CLAIMED = auto()  #: the retry or replacement
+    SEND_AGAIN = auto()  #: a merged call that has to run itself
     STORE = auto()  #: the task's state, its part of a chord, and a failure for its chain
     STORE_ALONE = auto()  #: the same, but the chain has moved on
     COUNT = auto()  #: only its part of a chord

@@ -1,0 +1,108 @@
+"""A worker's copy of the canceled workflows, in the memory that its processes share.
+
+The copy is a hash table of the list's entries. In a full bucket, the oldest entry is
+overwritten, so nothing is ever deleted. At the list's limit, a bucket is half full on average.
+
+Only the main process writes. It raises the table's *version* after each change, and a request
+remembers the version at which it was last found not to be canceled. So a task is normally looked
+up once, although it is checked wherever it has waited.
+"""
+
+import time
+from _thread import allocate_lock  # gevent and eventlet replace the one in `threading`
+from collections.abc import Iterable
+from mmap import mmap
+from typing import Any, Final
+
+from kombu_transport.runtime import shared_memory
+from kombu_transport.runtime.shared_memory import BUCKET_BYTES, BUCKETS, CANCELED_AT
+from kombu_transport.runtime.which_broker import has_raftmq_transport
+lazy from broker.tasks.model.workflows import ids_led_to
+lazy from broker.wire.cancellations import ENTRY, HASH_BYTES, KEEP_S, encode_time, id_hash
+lazy from kombu_transport.url import address_of
+
+_CHECKED: Final = "raftmq_checked"  #: a message property
+_VHOST: Final = "_raftmq_vhost"  #: an application's attribute
+
+_writing: Final = allocate_lock()  #: workers in threads share the table
+
+
+def add_entries(entries: bytes) -> None:
+    """Add entries of the list. One for a known ID replaces an older one."""
+    memory, oldest, has_changed = shared_memory.current, encode_time(time.time() - KEEP_S), False
+    assert memory is not None
+    table = memory.mapping
+    with _writing:
+        for hash, canceled_at in ENTRY.iter_unpack(entries):
+            if canceled_at > oldest:
+                at, has_changed = _place_for(table, hash), True
+                table[at : at + ENTRY.size] = hash + max(canceled_at, _time_at(table, at, hash))
+        if has_changed:  # starting from the time, because a message can bring another's property
+            memory.canceled_version[0] = (memory.canceled_version[0] or time.time_ns()) + 1
+
+
+def _place_for(table: mmap, hash: bytes) -> int:
+    start = _bucket_of(hash)
+    end, size = start + BUCKET_BYTES, ENTRY.size
+    if (at := table.find(hash, start, end)) >= 0:
+        return at
+    if (at := table.find(bytes(size), start, end)) >= 0:
+        return at + (start - at) % size  # the last entry can end with zeros
+    return min(range(start, end, size), key=lambda at: table[at + HASH_BYTES : at + size])
+
+
+def _time_at(table: mmap, at: int, hash: bytes) -> bytes:
+    entry = table[at : at + ENTRY.size]
+    return entry[HASH_BYTES:] if entry.startswith(hash) else b""
+
+
+def forget_canceled() -> None:
+    """Empty the table, once no worker runs in this process."""
+    if (memory := shared_memory.current) is not None and memory.canceled_version[0]:
+        memory.canceled_version[0], size = 0, BUCKETS * BUCKET_BYTES
+        memory.mapping[CANCELED_AT : CANCELED_AT + size] = bytes(size)
+
+
+def _bucket_of(hash: bytes) -> int:
+    return CANCELED_AT + (hash[0] << 8 | hash[1]) % BUCKETS * BUCKET_BYTES
+
+
+def is_any_canceled(app: Any, ids: Iterable[str]) -> bool:
+    """Return whether any of these task or group IDs is canceled. False outside a worker."""
+    if (memory := shared_memory.current) is None or not memory.canceled_version[0]:
+        return False
+    table, vhost = memory.mapping, getattr(app, _VHOST, None) or _note_vhost(app)
+    for id in ids:
+        start = _bucket_of(hash := id_hash(vhost, id))
+        at = table.find(hash, start, start + BUCKET_BYTES)
+        if at >= 0 and _time_at(table, at, hash) > encode_time(time.time() - KEEP_S):
+            return True
+    return False
+
+
+def _note_vhost(app: Any) -> str:
+    with app.connection_for_read() as connection:  # does not connect
+        is_ours = has_raftmq_transport(connection)
+        vhost: str = address_of(connection, password="").vhost if is_ours else "\0"
+    setattr(app, _VHOST, vhost)
+    return vhost
+
+
+def is_canceled(app: Any, context: Any) -> bool:
+    """Return whether a worker's request is a step of a canceled workflow."""
+    if (memory := shared_memory.current) is None or not (version := memory.canceled_version[0]):
+        return False
+    properties = context.properties
+    if properties is None or properties.get(_CHECKED) == version:
+        return False
+    if is_any_canceled(app, ids_led_to(context.id, context.group, vars(context))):
+        return True
+    properties[_CHECKED] = version
+    return False
+
+
+def may_be_canceled(context: Any) -> bool:
+    """Return False if no step that a run sends can be canceled, without looking any of them up."""
+    if (memory := shared_memory.current) is None or not (version := memory.canceled_version[0]):
+        return False
+    return (getattr(context, "properties", None) or {}).get(_CHECKED) != version
