@@ -250,12 +250,12 @@ class Shard:
         self.replay.clear()
         self._batches.clear()
 
-    def message(self, id: int) -> c.Enqueue:
+    def message(self, id: int, *, cache: bool = True) -> c.Enqueue:
         """Return the `Enqueue` command of a live message.
 
         Raise `CorruptRecord` if the command is missing, because skipping it would lose the message.
         """
-        command = self._read_live_command(id)
+        command = self._read_live_command(id, cache=cache)
         assert isinstance(command, c.Enqueue), (self.number, id)
         return command
 

@@ -225,20 +225,28 @@ class QueueStateView:
         Each item of the result is (queue id, message id, state). `published_to` returns the queues
         to which a message was published, which saves looking in all of them if there are many.
         """
-        queues, found = self._state.queues, []
-        for id in self._state.keys.find_any((key & ~AWAITED, key | AWAITED)):
-            places: Iterable[int] = queues
-            if published_to and len(queues) > SEARCHED_QUEUES_MAX:
-                own = set(published_to(id))
-                # A queue inherits the marked tasks of a deleted queue with the same name.
-                if all(queue in queues and not queues[queue].retired for queue in own):
-                    places = own
-            found += [
-                (queue, id, seen.state)
-                for queue in sorted(places)
-                if (seen := describe_message(queues[queue], id)) is not None
-            ]
-        return found
+        is_many = len(self._state.queues) > SEARCHED_QUEUES_MAX
+        return [
+            (queue, id, seen.state)
+            for id in self._state.keys.find_any((key & ~AWAITED, key | AWAITED))
+            for queue, seen in self.locate(
+                id, published_to(id) if published_to and is_many else self._state.queues
+            )
+        ]
+
+    def locate(self, id: int, published_to: Iterable[int]) -> list[tuple[int, Seen]]:
+        """Return the queues that have a message, ascending, and its state in each."""
+        queues, places = self._state.queues, set(published_to)
+        for queue in places:
+            # A queue inherits the marked tasks of a deleted queue with the same name.
+            if queue not in queues or queues[queue].retired:
+                places = set(queues)
+                break
+        return [
+            (queue, seen)
+            for queue in sorted(places)
+            if (seen := describe_message(queues[queue], id)) is not None
+        ]
 
     @property
     def task_keys(self) -> TaskKeyLog:

@@ -1,0 +1,97 @@
+"""Extracts the IDs of other tasks and groups from a task's message, without parsing its body."""
+
+import re
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from broker.tasks.model.links import FOLLOWERS
+from broker.tasks.model.task_json import UNREADABLE as INVALID_JSON
+from broker.tasks.model.task_json import decode_task_json
+from broker.wire.linked import UNREADABLE
+from broker.wire.task_ends import NAME_MAX, Follower, sanitize_name
+
+SEARCHED_BYTES: Final = 64 << 10
+"""Number of bytes of a body that are searched. They are its last, because the links come last."""
+
+_LINKS: Final = b'{"callbacks":'
+_NO_LINKS: Final = b'"chain": null, "chord": null}]'
+_OPTION: Final = re.compile(rb'"(?:task|group)_id": ?"([^"\\]*+(?:\\.[^"\\]*+)*+)"')
+_FIRST_ARGUMENT: Final = re.compile(rb'^\[\["([^"\\]*+(?:\\.[^"\\]*+)*+)"')
+_UUID: Final = re.compile(rb"[0-9a-f]{8}-[0-9a-f-]{27}")
+
+
+class _Properties(msgspec.Struct, gc=False):
+    content_type: Any = "application/json"
+    followers: Any = msgspec.field(default=None, name=FOLLOWERS)
+
+
+class _Headers(msgspec.Struct, gc=False):
+    task: Any = None
+    id: Any = None
+    root_id: Any = None
+    parent_id: Any = None
+    group: Any = None
+    compression: Any = None
+
+
+class _Content(msgspec.Struct, array_like=True, gc=False):
+    properties: _Properties
+    headers: _Headers
+    body: bytes
+
+
+_decode: Final = msgspec.msgpack.Decoder(_Content).decode
+
+
+def named_ids(payload: bytes) -> set[str]:
+    """Return the IDs of a task's root, parent, group and later steps, but not its own.
+
+    The result contains `UNREADABLE` if the task may have later steps that are missing from it.
+    """
+    try:
+        content = _decode(payload)
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError, TypeError, OverflowError:
+        return set()
+    headers = content.headers
+    ids = {
+        sanitize_name(id)
+        for id in (headers.root_id, headers.parent_id, headers.group)
+        if id and id != headers.id and type(id) in (str, int)
+    }
+    if headers.task == "celery.chord_unlock":  # its arguments are the group's ID and the body
+        start = content.body[:SEARCHED_BYTES]
+        ids.update(map(_unescape, _FIRST_ARGUMENT.findall(start) + _OPTION.findall(start)))
+    elif not content.body.endswith(_NO_LINKS):
+        ids.update(_later_steps(content))
+    return ids
+
+
+def _later_steps(content: _Content) -> set[str]:
+    end, is_whole = content.body[-SEARCHED_BYTES:], len(content.body) <= SEARCHED_BYTES
+    ids: set[str] = set()
+    if content.headers.compression:
+        is_whole = False
+    elif content.properties.content_type == "application/json":
+        start = end.find(_LINKS)
+        ids.update(map(_unescape, set(_OPTION.findall(end, max(start, 0)))))
+        is_whole |= start >= 0
+    elif b"task_id" in end:  # pickle, msgpack and YAML all store strings as they are
+        ids.update(map(bytes.decode, _UUID.findall(end)))
+    if isinstance(listed := content.properties.followers, str):
+        with suppress(*INVALID_JSON):
+            ids.update(id for each in decode_task_json(listed, list[Follower]) for id in each.ids)
+            is_whole = True
+    ids.discard("")
+    return ids if is_whole else ids | {UNREADABLE}
+
+
+def _unescape(text: bytes) -> str:
+    """Convert the content of a JSON string to an ID as the task history records it."""
+    if len(text) <= NAME_MAX and text.isascii() and b"\\" not in text:
+        return text.decode()
+    try:
+        return sanitize_name(decode_task_json(b'"%b"' % text, str))
+    except INVALID_JSON:
+        return "?"
