@@ -198,7 +198,7 @@ def test_long_chain_is_listed_and_skipped_messages_are_reported(
     monkeypatch.setitem(queues.SCANNED_MAX, "ready", 1)
     answer = ListWorkflows().act(shop.client)
     assert progress(next(e for e in answer.workflows if e.id == idle)) == ("chain", PART, 0, 40, 0)
-    assert "not JSON" in answer.gaps[0] and "only 100 were searched" in answer.gaps[1]
+    assert "not JSON" in answer.gaps[0] and f"skipped 2 messages in queue {idle}" in answer.gaps[1]
     rest = ShowTimeline(idle, 30).act(shop.client).remainder
     assert (len(rest.steps), rest.step_count, rest.is_stopped) == (30, 39, False)
     shop.client.delete_queue(idle)

@@ -176,7 +176,8 @@ class LinkSearch:
 
 def _describe(queue: str, seen: Seen, message: Enqueue, published_ms: int) -> wire.LinkedMessage:
     payload, options, body_bytes = message.payload, message.options or (), 0
-    if seen.state not in _WAITING or seen.call_ids or DEATHS in options or MOVED in options:
+    is_plain = seen.state in _WAITING and not (seen.held or seen.call_ids)
+    if not is_plain or DEATHS in options or MOVED in options:
         payload = b""
     elif len(payload) > 2 * wire.BODY_BYTES_MAX:
         content = p.content_of(payload)

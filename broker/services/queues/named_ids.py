@@ -1,16 +1,15 @@
 """Extracts the IDs of other tasks and groups from a task's message, without parsing its body."""
 
 import re
-from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 
-from broker.tasks.model.links import FOLLOWERS
+from broker.tasks.model.links import FOLLOWERS, read_followers
 from broker.tasks.model.task_json import UNREADABLE as INVALID_JSON
 from broker.tasks.model.task_json import decode_task_json
 from broker.wire.linked import UNREADABLE
-from broker.wire.task_ends import NAME_MAX, Follower, sanitize_name
+from broker.wire.task_ends import NAME_MAX, sanitize_name
 
 SEARCHED_BYTES: Final = 64 << 10
 """Number of bytes of a body that are searched. They are its last, because the links come last."""
@@ -79,10 +78,9 @@ def _later_steps(content: _Content) -> set[str]:
         is_whole |= start >= 0
     elif b"task_id" in end:  # pickle, msgpack and YAML all store strings as they are
         ids.update(map(bytes.decode, _UUID.findall(end)))
-    if isinstance(listed := content.properties.followers, str):
-        with suppress(*INVALID_JSON):
-            ids.update(id for each in decode_task_json(listed, list[Follower]) for id in each.ids)
-            is_whole = True
+    if (listed := read_followers({FOLLOWERS: content.properties.followers})) is not None:
+        ids.update(id for each in listed for id in each.ids)
+        is_whole = True
     ids.discard("")
     return ids if is_whole else ids | {UNREADABLE}
 

@@ -22,17 +22,13 @@ from broker.tasks.model.status import Status
 from broker.tasks.repair.retry import read_retry_note
 from broker.tasks.repair.retry_message import retry_id
 from broker.tasks.workflow import views
+from broker.tasks.workflow.bodies import mentions
 from broker.tasks.workflow.graph import Graph
 from broker.tasks.workflow.groups import GroupCollector
 from broker.tasks.workflow.history import HistoryReader, SearchBudget
 from broker.tasks.workflow.later_steps import RemainderReader
-from broker.tasks.workflow.queues import (
-    PREVIEW,
-    PartialScan,
-    QueueReader,
-    Window,
-    note_partial_scans,
-)
+from broker.tasks.workflow.queues import QueueReader
+from broker.tasks.workflow.steps import Layout
 from broker.tasks.workflow.summaries import (
     events_of,
     since_requeue,
@@ -60,15 +56,13 @@ from broker.tasks.workflow.views import (
     TaskList,
 )
 from broker.text.formatting import timestamp_text
-from broker.wire.task_ends import Follower, sanitize_name
+from broker.wire.task_ends import FOLLOWERS_MAX, Follower, sanitize_name
 from broker.wire.tasks import TaskFilter
 
 RUNS_MAX: Final = 100
 PARENTS_MAX: Final = 20
 CHILDREN_MAX: Final = 10_000
 LEADS_MAX: Final = 20
-LARGE_MAX: Final = 20
-"""Maximum number of large messages read in full while searching for an unsent task."""
 SLACK_MS: Final = 2000
 """Allowance for worker clock skew and for the transit time of a message or acknowledgement."""
 
@@ -234,11 +228,9 @@ class TimelineBuilder:
         if not begun:
             return TaskList()
         since_ms = min(run.begun_ms or 0 for run in begun) - SLACK_MS
-        until_ms = max(run.ended_ms or 1 << 62 for run in begun) + SLACK_MS
-        unread: list[PartialScan] = []
         traces = [
             self._now.trace(message)
-            for message in self._now.search(Window(since_ms, until_ms), 0, unread)
+            for message in self._now.linked([self._id])
             if message.headers.get("parent_id") == self._full_id
         ]
         wanted = TaskFilter(parent_id=self._id, since_ms=max(0, since_ms))
@@ -247,7 +239,6 @@ class TimelineBuilder:
             self._limits.note_gap(
                 f"Only the latest {CHILDREN_MAX:,} runs of child tasks were read."
             )
-        note_partial_scans(self._limits, unread)
         children = current_traces(traces + ended)
         retried = [id for id, each in children.items() if each.line.state in views.RETRYING]
         children |= current_traces(self._now.find(retried))
@@ -262,34 +253,24 @@ class TimelineBuilder:
         A task qualifies if it belongs to the requested group or precedes the requested task. Return
         a list with the first match, or [] if there is none.
         """
-        unread: list[PartialScan] = []
-        large: set[str] = set()
-        is_some_cut = False
-        for message in self._now.search(Window(), PREVIEW, unread):
-            group_id = message.headers.get("group")
-            if group_id != self._id and self._full_id not in message.body:
-                if message.headers.get("compression"):
-                    self._limits.note_gap("Compressed messages were not searched.")
-                    continue
-                if len(message.body) < PREVIEW or f"{group_id}" in large:
-                    continue
-                if len(large) >= LARGE_MAX:
-                    is_some_cut = True
-                    continue
-                large.add(f"{group_id or message.task_id}")
-            whole = self._now.with_full_body(message)
-            is_some_cut |= len(whole.body.encode()) < whole.body_bytes
-            if message.task != UNLOCK and (lead := self._lead(self._now.trace(whole), whole.body)):
+        for message in self._now.leading_to(self._id):
+            is_named = message.headers.get("group") == self._id or mentions(message, self._full_id)
+            if not is_named or message.task == UNLOCK:
+                continue
+            if lead := self._lead(self._now.trace(message), message.body):
                 return [lead]
-        note_partial_scans(self._limits, unread)
-        if is_some_cut:
-            self._limits.note_gap("Some large messages were only partly searched.")
         return []
 
     def _lead(self, trace: Trace, body: str) -> Trace | None:
         """Return `trace` if its task is in the requested group or precedes the requested task."""
         if trace.line.group_id == self._id or any(self._id in f.ids for f in trace.followers):
             return trace
+        for stage in Layout(trace.links).stages:  # `followers` has only the first and last steps
+            for line in (each for each in stage.tasks if each.task_id == self._id):
+                step, half = Follower(self._id, line.task, "", stage.group_id), FOLLOWERS_MAX // 2
+                return trace._replace(
+                    followers=(*trace.followers[:half], step, *trace.followers[half:])
+                )
         if len(self._id) >= 32 and self._full_id in body and not body.startswith("["):
             # The body may be a pickle, which nodes never load. A substring match is enough, because
             # an ID this long cannot appear by coincidence.

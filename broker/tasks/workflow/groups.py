@@ -19,14 +19,9 @@ from broker.tasks.model.chord_keys import CHORD_KEY, GROUP_KEY
 from broker.tasks.model.followers import followers_in
 from broker.tasks.model.status import Status
 from broker.tasks.workflow import views
+from broker.tasks.workflow.bodies import mentions
 from broker.tasks.workflow.history import HistoryReader, SearchBudget, is_valid_result_key
-from broker.tasks.workflow.queues import (
-    PREVIEW,
-    PartialScan,
-    QueueReader,
-    Window,
-    note_partial_scans,
-)
+from broker.tasks.workflow.queues import QueueReader
 from broker.tasks.workflow.summaries import (
     GroupProgress,
     group_sentence,
@@ -54,8 +49,6 @@ RUNS_MAX: Final = 10_000
 UNSUCCESSFUL_MAX: Final = 1000
 SAVED_BYTES_MAX: Final = 1 << 20
 """Maximum size of a saved list of parts. Larger lists are not decoded."""
-PUBLISH_MS: Final = 20
-"""Upper bound on the time to publish one group member, for estimating when publishing began."""
 _UNSUCCESSFUL: Final = tuple(
     EndState[name.upper()] for name in (*views.UNSUCCESSFUL, Status.IGNORED)
 )
@@ -82,7 +75,6 @@ class GroupCollector:
         """IDs of the tasks that run after the group. They are not members, even though Celery may
         give a chord's body the group's ID.
         """
-        self._unread: list[PartialScan] = []
         self._has_all_runs = self._has_all_failures = True
         # Set by `collect`, for the list of open workflows.
         self.is_chord_open = False  #: RaftMQ's result backend has the chord, which has not ended
@@ -114,8 +106,6 @@ class GroupCollector:
         if not parts and progress is None:
             return None
         tally = self._tally(parts, progress)
-        if tally.unseen or not tally.is_size_exact:
-            note_partial_scans(self._limits, self._unread)
         self.is_chord_open = progress is not None and not progress.ended
         self.is_ended_exact = tally.is_ended_exact
         is_recorded = tally.ended == sum(each.state in views.FINAL_STATES for each in parts)
@@ -176,31 +166,16 @@ class GroupCollector:
 
     def _read_queues(self) -> None:
         is_body_read = False
-        for message in self._now.search(self._window(), PREVIEW, self._unread):
+        for message in self._now.linked([self._id]):
             is_part = message.headers.get("group") == self._id
             if message.task == UNLOCK and self._id in message.body and not is_part:
                 self._read_unlock(self._now.with_full_body(message))
-            elif is_part or self._id in message.body:
+            elif is_part or mentions(message, self._id):
                 is_wanted = not is_part or (self._body is None and not is_body_read)
                 is_body_read |= is_part
                 self._add(
                     [self._now.trace(self._now.with_full_body(message) if is_wanted else message)]
                 )
-
-    def _window(self) -> Window:
-        """Return the period in which the group's parts can have been published."""
-        firsts = [
-            trace.line.sent_ms - PUBLISH_MS * (10 + index)
-            for trace in self._traces
-            if trace.line.sent_ms and (index := self._index_of(trace)) is not None
-        ]
-        return Window(min(firsts, default=0))
-
-    def _index_of(self, trace: Trace) -> int | None:
-        if trace.line.group_id == self._id:
-            return trace.line.group_index
-        part = self._part_of_step(trace)
-        return part.group_index if part is not None and part.group_index >= 0 else None
 
     def _read_unlock(self, message: MessageView) -> None:
         match body_of(message):
@@ -330,17 +305,17 @@ class GroupCollector:
             parts=seen,
             size=max(size, ended + others),
             is_size_exact=bool(known)
-            or (self._has_all_runs and not self._unread and not is_sending),
+            or (self._has_all_runs and self._now.is_complete and not is_sending),
             ended=ended,
             is_ended_exact=self._has_all_runs or progress is not None or ended + others >= size,
             counted=None if progress is None else counted,
             is_sending=is_sending,
-            deep=[each.queue for each in self._unread if each.state == "ready"],
+            has_all_queued=self._now.is_complete,
         )
 
 
 _OPEN: Final = (*views.RETRYING, Status.IGNORED, Status.NOT_SENT, Status.UNKNOWN)
-"""States in which a group member may have a message that the queue scans did not find."""
+"""States in which a group member may have a message that the search of the queues did not find."""
 
 
 def _line_for_unsent_part(part: Follower, steps: list[Trace]) -> TaskLine:

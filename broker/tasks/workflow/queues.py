@@ -1,89 +1,55 @@
-"""Time-limited searches for task messages in the queues, for a single request.
-
-The cluster indexes messages by task ID, but not by group or parent, so this module scans the queues
-for those. Ready messages of the same priority are in publish order, which lets the scan skip the
-old messages of a long queue by bisection.
-"""
+"""Finds task messages in the queues for a single request, by their IDs or those that they name."""
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from itertools import islice
+from typing import Final
 
 from msgspec.structs import replace
 
 from broker.client import Client
 from broker.client.queues.statuses import own_queues
-from broker.errors import NotFound
+from broker.client.session.checks import chunked
+from broker.errors import NotFound, PreconditionFailed
 from broker.tasks.gap_notes import partial_text
+from broker.tasks.model.links import FOLLOWERS
 from broker.tasks.model.status import Status
 from broker.tasks.repair.kept import lost_pages
-from broker.tasks.selection import messages_by_id
+from broker.tasks.selection import Selection, messages_by_id, pages
 from broker.tasks.status_context import StatusContext
+from broker.tasks.workflow.bodies import is_whole, view_of, with_payload
 from broker.tasks.workflow.history import SearchBudget
 from broker.tasks.workflow.key_waits import KeyWaits
 from broker.tasks.workflow.summaries import NO_CONSUMER
 from broker.tasks.workflow.traces import Trace, trace_of_message
 from broker.text.formatting import count_text
-from broker.wire.live_tasks import ROWS_MAX, LiveFilter, LiveTask, Stage
+from broker.wire.linked import BODY_BYTES_MAX, IDS_MAX, MESSAGES_MAX, UNREADABLE, Cursor, LinkedPage
 from broker.wire.queues import PREVIEW_MAX, MessageView
 from broker.wire.status import QueueContent, QueueStatus
+from broker.wire.task_ends import sanitize_name
 
 SCANNED_MAX: Final = {"scheduled": 2000, "ready": 5000, "checked_out": 2000, "parked": 1000}
-"""Maximum number of messages in each state that one search scans, across all queues.
+"""Maximum number of messages in each state that one scan reads, across all queues.
 
 The states are scanned in lifecycle order, so that a message that moves to a later state during the
 scan is still found.
 """
-HEADERS_MAX: Final = 100_000
-"""Maximum number of messages whose headers the nodes read for one reader's `search_headers`."""
-_STAGES: Final = {
-    "scheduled": Stage.DELAYED,
-    "ready": Stage.WAITING,
-    "checked_out": Stage.IN_FLIGHT,
-}
 PAGE: Final = 100
-PREVIEW: Final = 4096
+PREVIEW: Final = BODY_BYTES_MAX
 """Number of characters read from each message body during a search."""
 FOUND_MAX: Final = 256
 """Maximum number of tasks whose messages are looked up by ID."""
-NAMED_GAPS_MAX: Final = 10
-"""Maximum number of incomplete scans that are reported one by one."""
-STATE_WORDS: Final = {"checked_out": "in-flight", "parked": "dead"}
-_ID_MAX: Final = (1 << 63) - 1
-
-
-class Window(NamedTuple):
-    """The period in which the messages of interest were published."""
-
-    since_ms: int = 0
-    until_ms: int = 1 << 62
-
-
-class PartialScan(NamedTuple):
-    """A queue scan that stopped before it had read all messages in the given state."""
-
-    queue: str
-    state: str
-    messages: int  #: total number in this state
-    scanned: int
-
-    @property
-    def text(self) -> str:
-        state = STATE_WORDS.get(self.state, self.state)
-        has = f"Queue {self.queue} has {self.messages:,} {state} messages"
-        return f"{has}, of which only {self.scanned:,} were searched."
-
-
-def note_partial_scans(limits: SearchBudget, unread: Sequence[PartialScan]) -> None:
-    """Report the scans that skipped the most messages, and the total of the others."""
-    ordered = sorted(unread, key=lambda each: each.scanned - each.messages)
-    for each in ordered[:NAMED_GAPS_MAX]:
-        limits.note_gap(each.text)
-    if rest := ordered[NAMED_GAPS_MAX:]:
-        messages = count_text(sum(each.messages - each.scanned for each in rest), "more message")
-        queues = count_text(len({each.queue for each in rest}), "queue")
-        limits.note_gap(f"The search skipped {messages} in {queues}.")
+LINKED_MAX: Final = 50_000
+LINKED_IDS_MAX: Final = 1024
+"""Maximum number of messages that one call of `linked` finds, and of IDs that it searches for."""
+UNREADABLE_MAX: Final = 1000
+"""Maximum number of messages that are read in case they name an ID, which a node cannot tell."""
+BODY_MAX: Final = 16 << 20
+BODIES_MAX: Final = 128 << 20
+"""Maximum size of one whole body, and of all of them. Each counts as at least `PREVIEW_MAX`."""
+_FIRST_PAGE: Final = 20  #: many callers need only one message
 
 
 class QueueReader:
@@ -94,7 +60,11 @@ class QueueReader:
         self._key_waits = KeyWaits(client)
         self._around = StatusContext(client)
         self._having: dict[QueueContent, dict[str, QueueStatus]] = {}
-        self._headers_left = HEADERS_MAX
+        self._bytes_left = BODIES_MAX
+        self._has_index = True
+        self._patience_ends: float | None = None  #: when to stop waiting for the nodes' indexes
+        self._unindexed = 0
+        self.is_complete = True  #: no search or scan has missed any messages
 
     def queues(self, having: QueueContent) -> dict[str, QueueStatus]:
         """Return the queues that have a content and can contain tasks, by name."""
@@ -119,13 +89,18 @@ class QueueReader:
         return trace
 
     def with_full_body(self, message: MessageView) -> MessageView:
-        """Return a message with as much of its body as the cluster provides.
-
-        The message is fetched again only if its preview was truncated.
-        """
-        if len(message.body) < PREVIEW:
+        """Return a message with its whole body, decompressed, or else with as much as is known."""
+        if is_whole(message) or message.body_bytes > BODY_MAX or self._bytes_left <= 0:
             return message
-        return self._message(message.queue, message.id) or message
+        try:
+            for _, payload in self._client._read_payloads(message.queue, [message.id]):
+                message = with_payload(message, payload, BODY_MAX)
+        except NotFound:
+            pass
+        except PreconditionFailed:  # from a node before 0.6.0
+            message = self._message(message.queue, message.id) or message
+        self._bytes_left -= max(message.body_bytes, PREVIEW_MAX)
+        return message
 
     def _message(self, queue: str, id: int) -> MessageView | None:
         try:
@@ -140,119 +115,131 @@ class QueueReader:
         places = self._client.find_tasks(task_ids[:FOUND_MAX]).values()
         for place in (place for some in places for place in some):
             if (message := self._message(place.queue, place.id)) is not None:
-                found.append(self.trace(message))
+                found.append(self.trace(self.with_full_body(message)))
             if len(found) >= FOUND_MAX or time.monotonic() >= ends:
                 break
         return found
 
-    def search(
-        self,
-        window: Window,
-        preview: int,
-        unread: list[PartialScan],
-        rules_out: Callable[[PartialScan], bool] = lambda scan: False,
-    ) -> Iterator[MessageView]:
-        """Yield task messages from all queues, and append incomplete scans to `unread`.
+    def linked(self, ids: Iterable[str]) -> Iterator[MessageView]:
+        """Yield the messages that name one of these IDs as root, parent, group or later step.
 
-        Args:
-            rules_out: Returns whether an incomplete scan has missed nothing of interest. It is
-                called before the next state is scanned.
+        Unrelated messages can be among them, so the caller must check each.
         """
-        queues = self.queues("messages")
+        wanted = list(dict.fromkeys(filter(None, map(sanitize_name, ids))))
+        if len(wanted) > LINKED_IDS_MAX:
+            self._note_missed(f"The queues were searched for only {LINKED_IDS_MAX:,} of the IDs.")
+        seen: set[tuple[str, int]] = set()
+        try:
+            for some in chunked(wanted[:LINKED_IDS_MAX], IDS_MAX):
+                for message in self._search(some):
+                    if (place := (message.queue, message.id)) in seen:
+                        continue
+                    if len(seen) == LINKED_MAX:
+                        self._note_missed(f"Only {LINKED_MAX:,} of the queued tasks were read.")
+                        return
+                    seen.add(place)
+                    yield message
+        except PreconditionFailed:  # nodes before 0.6.0 have no index
+            self._has_index = False
+            yield from self.scan()
+
+    def leading_to(self, id: str) -> Iterator[MessageView]:
+        """Like `linked`, but with whole bodies, and then the messages that a node cannot read.
+
+        Use it only while nothing is known of the ID's workflow. Otherwise, the headers of those
+        messages show whether they belong to it.
+        """
+        has_opaque = False
+        for message in self._with_unreadable(self.linked([id])):
+            is_listed = FOLLOWERS in message.properties
+            if self._has_index or not is_listed:
+                message = self.with_full_body(message)
+            yield message
+            has_opaque |= not (is_listed or is_whole(message))
+        if has_opaque:
+            self._note_missed("Some large or compressed messages were not searched.")
+
+    def _with_unreadable(self, messages: Iterable[MessageView]) -> Iterator[MessageView]:
+        yield from messages
+        if self._has_index:
+            yield from islice(unreadable := self._search([UNREADABLE]), UNREADABLE_MAX)
+            if next(unreadable, None) is not None:
+                self._note_missed("Some large or compressed messages were not searched.")
+
+    def _search(self, ids: Sequence[str]) -> Iterator[MessageView]:
+        cursors: list[Cursor] = []
+        limit = _FIRST_PAGE
+        while True:
+            found = self._client._find_linked(ids, cursors, limit)
+            for page in found:
+                yield from self._views(page)
+            cursors, limit = [page.next for page in found if page.next], MESSAGES_MAX
+            if not cursors:
+                return
+            if not any(page.messages for page in found) and (
+                unindexed := sum(page.unindexed for page in found)
+            ):
+                self._patience_ends = self._patience_ends or self._limits.search_deadline()
+                if time.monotonic() >= self._patience_ends:
+                    self._unindexed = self._unindexed or unindexed  # so that the note is the same
+                    count = count_text(self._unindexed, "queued message")
+                    self._note_missed(f"The search skipped {count} that the nodes are indexing.")
+                    return
+            if self._limits.is_exhausted():
+                self._note_missed("The search timed out before covering all queued messages.")
+                return
+
+    def _views(self, page: LinkedPage) -> Iterator[MessageView]:
+        others: dict[str, list[int]] = {}
+        for found in page.messages:
+            if (message := view_of(found, page.now_ms, PREVIEW)) is not None:
+                yield message
+            else:
+                others.setdefault(found.queue, []).append(found.seen.id)
+        for queue, ids in others.items():
+            with suppress(NotFound):  # the queue was deleted concurrently
+                yield from messages_by_id(self._client, queue, ids, PREVIEW)
+
+    def _note_missed(self, gap: str) -> None:
+        self.is_complete = False
+        self._limits.note_gap(gap)
+
+    def scan(self) -> Iterator[MessageView]:
+        """Yield the first task messages of every queue, up to `SCANNED_MAX`."""
+        queues, skipped = self.queues("messages"), Counter[str]()
         for state, left in SCANNED_MAX.items():
             ends = self._limits.search_deadline()
             counts = {name: _count(queue, state) for name, queue in queues.items()}
             names = sorted((name for name in counts if counts[name]), key=counts.__getitem__)
-            partial = []
             for place, name in enumerate(names):
-                share, looked, is_whole = max(1, left // (len(names) - place)), 0, False
-                pages = self._pages(name, state, window, preview)
-                while looked < share and time.monotonic() < ends and not is_whole:
-                    messages, is_whole = next(pages, ([], True))
+                share, looked, is_done = max(1, left // (len(names) - place)), 0, False
+                unread = self._pages(name, state)
+                while looked < share and time.monotonic() < ends and not is_done:
+                    messages, is_done = next(unread, ([], True))
                     looked += len(messages)
                     yield from (each for each in messages if each.task_id)
                 left -= looked
-                if not is_whole and (count := getattr(queues[name], state)) > looked:
-                    partial.append(PartialScan(name, state, count, looked))
-            unread += (each for each in partial if not rules_out(each))
+                if not is_done and (count := getattr(queues[name], state)) > looked:
+                    skipped[name] += count - looked
+        for name, _ in skipped.most_common(1):
+            others = f" and {count_text(len(skipped) - 1, 'other')}" if len(skipped) > 1 else ""
+            count = count_text(skipped.total(), "message")
+            self._note_missed(f"The search skipped {count} in queue {name}{others}.")
         ends = self._limits.search_deadline()
-        for at, messages in enumerate(lost_pages(self._client, queues.values(), preview)):
+        for at, messages in enumerate(lost_pages(self._client, queues.values(), PREVIEW)):
             if at and time.monotonic() >= ends:
-                self._limits.note_gap("The search for lost tasks that await a worker timed out.")
+                self._note_missed("The search for lost tasks that await a worker timed out.")
                 break
             yield from (each for each in messages if each.task_id)
 
-    def search_headers(
-        self, scan: PartialScan, root_id: str, accepts: Callable[[LiveTask], bool]
-    ) -> list[MessageView] | None:
-        """Repeat a scan on the queue's node, which is faster because it reads only headers.
-
-        Return the accepted messages of this root, or of any for "", or None if a limit is reached.
-        """
-        if scan.state not in _STAGES or scan.messages > self._headers_left:
-            return None
-        wanted, ends = LiveFilter(queue=scan.queue, root_id=root_id), self._limits.search_deadline()
-        ids: list[int] = []
-        after: tuple[int, ...] | None = ()
-        before = self._headers_left
-        with suppress(NotFound):  # a deleted queue
-            while after is not None:
-                if self._headers_left <= 0 or len(ids) > ROWS_MAX or time.monotonic() >= ends:
-                    return None
-                step = self._client.tasks.scan(
-                    _STAGES[scan.state], wanted, after=after, limit=ROWS_MAX
-                )
-                ids += (row.message_id for row in step.rows if row.is_match and accepts(row))
-                self._headers_left -= step.scanned
-                after = step.next
-            if self._headers_left < before:  # nodes skip queues of dead letters
-                return list(messages_by_id(self._client, scan.queue, ids, PREVIEW))
-        return None
-
-    def _pages(
-        self, queue: str, state: str, window: Window, preview: int
-    ) -> Iterator[tuple[list[MessageView], bool]]:
+    def _pages(self, queue: str, state: str) -> Iterator[tuple[list[MessageView], bool]]:
         """Yield (messages, whether this is the last page) for each page of a queue."""
-        after: tuple[int, ...] | None = None
         with suppress(NotFound):  # the queue was deleted concurrently
-            while True:
-                page = self._client.browse(queue, state, after, PAGE, preview=preview)
-                yield self._with_joined_calls(page.messages, preview), page.next is None
-                if (after := page.next) is None:
-                    return
-                if state == "ready" and page.messages:
-                    last = page.messages[-1]
-                    if last.published_ms > window.until_ms:
-                        after = last.priority, _ID_MAX
-                    elif last.published_ms < window.since_ms:
-                        after = last.priority, self._last_before(last, window.since_ms)
-
-    def _with_joined_calls(self, messages: list[MessageView], preview: int) -> list[MessageView]:
-        """Add the calls that have joined a waiting unique task, which a listing omits."""
-        ids = [id for each in messages for id in each.call_ids if id != each.id][:PAGE]
-        if not ids:
-            return messages
-        return [*messages, *messages_by_id(self._client, messages[0].queue, ids, preview)]
-
-    def _last_before(self, known: MessageView, since_ms: int) -> int:
-        """Return the ID of the last ready message published before `since_ms`.
-
-        Args:
-            known: Any message that was published before that time.
-        """
-
-        def first_behind(id: int) -> int | None:
-            after = known.priority, min(id, _ID_MAX)
-            for each in self._client.browse(known.queue, "ready", after, 1, preview=0).messages:
-                if (
-                    each.priority == known.priority
-                    and id < each.id
-                    and each.published_ms < since_ms
-                ):
-                    return each.id
-            return None
-
-        return find_largest(known.id, first_behind)
+            for page in pages(self._client, Selection(queue, state), size=PAGE, preview=PREVIEW):
+                # A listing omits the calls that have joined a waiting unique task.
+                ids = [id for each in page.messages for id in each.call_ids if id != each.id]
+                joined = messages_by_id(self._client, queue, ids[:PAGE], PREVIEW)
+                yield [*page.messages, *joined], page.next is None
 
     def stall_reason(self, name: str) -> str:
         """Return why a queue is not delivering, such as "has no consumer", or "" if it is."""
@@ -266,21 +253,3 @@ def _count(queue: QueueStatus, state: str) -> int:
     """Estimate how many of a queue's messages will be in `state` when the queue is scanned."""
     moving = queue.consumers and queue.ready if state == "checked_out" else 0
     return int(getattr(queue, state) or moving)
-
-
-def find_largest(first: int, first_behind: Callable[[int], int | None]) -> int:
-    """Find the largest number in a set, using only lookups of the next larger member.
-
-    The search takes growing steps and then bisects, so the number of queries is logarithmic in the
-    distance from `first` to the result.
-
-    Args:
-        first: Any number in the set.
-        first_behind: Returns the smallest number in the set above its argument, or None.
-    """
-    last, step = first, 1
-    while (found := first_behind(last + step - 1)) is not None:
-        last, step = found, step * 16
-    while step := step // 2:
-        last = first_behind(last + step - 1) or last
-    return last

@@ -19,7 +19,8 @@ from broker.tasks.model.headers import string_in
 from broker.tasks.model.status import Status
 from broker.tasks.repair.retry_message import retry_id
 from broker.tasks.workflow import views
-from broker.tasks.workflow.builder import LARGE_MAX, SLACK_MS, TimelineBuilder
+from broker.tasks.workflow.bodies import mentions
+from broker.tasks.workflow.builder import SLACK_MS, TimelineBuilder
 from broker.tasks.workflow.graph import Graph
 from broker.tasks.workflow.history import (
     DETAILS_MAX,
@@ -31,17 +32,10 @@ from broker.tasks.workflow.history import (
     read_failure,
 )
 from broker.tasks.workflow.layout import lay_out
-from broker.tasks.workflow.queues import (
-    PREVIEW,
-    PartialScan,
-    QueueReader,
-    Window,
-    note_partial_scans,
-)
+from broker.tasks.workflow.queues import QueueReader
 from broker.tasks.workflow.stage_views import STOPPING, WorkflowStages
 from broker.tasks.workflow.traces import Trace
 from broker.tasks.workflow.views import UNLOCK
-from broker.wire.live_tasks import LiveTask
 from broker.wire.queues import MessageView
 from broker.wire.task_ends import (
     FOLLOWERS_MAX,
@@ -57,7 +51,11 @@ FAILURES_MAX: Final = 5000
 """Maximum number of failures and their retries that are read beyond `RUNS_MAX`."""
 ROOTS_MAX: Final = 50
 """With more roots, only those of failed tasks and of the steps after the group are searched."""
+QUEUED_ROOTS_MAX: Final = 250
+"""The same for the queues, which are faster to search, so other roots fill up this number."""
 SEARCH_S: Final = 5.0
+LARGE_MAX: Final = 20
+"""Maximum number of task names for which one message is read in full."""
 
 
 class WorkflowReader:
@@ -93,7 +91,7 @@ class WorkflowReader:
         """Return the workflow's stages, or raise `NotFound` if the ID is unknown."""
         retries = self._read_finished()
         newest_ms = max((each.line.ended_ms or 0 for each in self._traces.values()), default=0)
-        self._read_queues(retries, newest_ms)
+        self._read_queues(retries)
         count = len(self._traces)
         for wanted in self._searched:
             self._search(replace(wanted, since_ms=newest_ms))
@@ -226,7 +224,7 @@ class WorkflowReader:
 
     # --- the queues and the result store --------------------------------------------------
 
-    def _read_queues(self, retries: list[str], newest_ms: int) -> None:
+    def _read_queues(self, retries: list[str]) -> None:
         lines = [each.line for each in self._traces.values()]
         parents = [
             id for line in lines for id in (line.root_id, line.parent_id) if id not in self._ids
@@ -238,21 +236,17 @@ class WorkflowReader:
         ]
         ids = dict.fromkeys(filter(None, (*parents, *retries, *self._missing(), *resent)))
         self._add(self._now.find(list(ids)))
-        # Only a running task or an operator can have sent a message since the last run ended.
-        is_open = any(
-            not t.line.ended_ms or t.line.state in STOPPING for t in self._traces.values()
-        )
-        window = Window(0 if self._groups else self._start_ms())
-        window = window if is_open else window._replace(until_ms=newest_ms + SLACK_MS)
-        unread: list[PartialScan] = []
-        for message in self._now.search(window, PREVIEW, unread, self._rules_out):
+        roots = list(self._roots)
+        if len(roots) > ROOTS_MAX and self._groups:  # `read` notes what this can miss
+            failed = [line.root_id for line in lines if line.state in STOPPING]
+            roots = [*(each.root_id for each in self._needed), *failed, *roots][:QUEUED_ROOTS_MAX]
+        for message in self._now.linked([*self._groups, *roots]):
             self._add_message(message)
-        note_partial_scans(self._limits, unread)
 
     def _add_message(self, message: MessageView) -> None:
         is_own = string_in(message.headers, "root_id") in self._roots
         is_own |= string_in(message.headers, "group") in self._groups
-        if not is_own and not any(id in message.body for id in self._groups):
+        if not is_own and not any(mentions(message, id) for id in self._groups):
             return
         is_first = message.task not in self._large and len(self._large) < LARGE_MAX
         self._large.add(message.task)
@@ -263,26 +257,6 @@ class WorkflowReader:
                 self._limits.note_gap(
                     "Later steps may be omitted, because a message is too large or is not JSON."
                 )
-
-    def _rules_out(self, scan: PartialScan) -> bool:
-        """Search a backlog if the workflow seems to have ended. Return whether it is unrelated."""
-        if len(self._ids) < 2 or self._limits.is_exhausted():
-            return False
-        lines = [each.line for each in self._traces.values()]
-        if any(line.state in views.IN_PROGRESS for line in lines):
-            return False
-        root_id = "" if self._groups or len(self._roots) > 1 else next(iter(self._roots))
-        last_ms = max((line.sent_ms or 0 for line in lines if not line.parent_id), default=0)
-        sending = range(self._start_ms(), last_ms + SLACK_MS if self._groups else 0)
-
-        def may_belong(row: LiveTask) -> bool:
-            may_be_member = row.root_id == row.task_id and row.sent_ms in sending
-            return may_be_member or not row.root_id or row.root_id in self._roots
-
-        messages = self._now.search_headers(scan, root_id, may_belong)
-        for message in messages or ():
-            self._add_message(message)
-        return messages is not None and len(self._traces) == len(lines)
 
     def _chord_sizes(self) -> dict[str, int]:
         ids = dict.fromkeys(f.header_id for t in self._traces.values() for f in t.followers)

@@ -55,7 +55,7 @@ class GroupProgress(NamedTuple):
     counted: int | None
     #: the result backend has counted some members, but does not have the chord's size yet
     is_sending: bool
-    deep: Sequence[str]  #: queues whose ready messages were not scanned completely
+    has_all_queued: bool  #: the queues were searched completely
 
     @property
     def unseen(self) -> int:
@@ -285,14 +285,8 @@ def _missing_clauses(
         yield _count_phrase(len(parts), "has not been sent", "have not been sent")
     if not tally.unseen:
         return
-    if tally.deep:
-        have = {part.queue for part in by_state.get(Status.QUEUED, ())}
-        name = max(tally.deep, key=lambda name: (name in have, bool(obstacle(name))))
-        place = f"queue {name}" if name in have else _queue(name, obstacle)
-        yield (
-            f"{_count_phrase(tally.unseen, 'was', 'were')} not found "
-            f"and may be further back in {place}"
-        )
+    if not tally.has_all_queued:
+        yield f"{_count_phrase(tally.unseen, 'was', 'were')} not found, but may be queued"
     elif tally.is_ended_exact:
         yield f"{_count_phrase(tally.unseen, 'is', 'are')} neither in a queue nor in the history"
     else:

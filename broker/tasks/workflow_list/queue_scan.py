@@ -1,25 +1,20 @@
 """Scans the queues once for the messages that belong to workflows."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from broker.client import Client
 from broker.tasks.model.followers import followers_in
+from broker.tasks.workflow.bodies import is_whole
 from broker.tasks.workflow.history import SearchBudget
-from broker.tasks.workflow.queues import (
-    PREVIEW,
-    PartialScan,
-    QueueReader,
-    Window,
-    note_partial_scans,
-)
+from broker.tasks.workflow.queues import QueueReader
 from broker.tasks.workflow.traces import body_of
 from broker.tasks.workflow.views import UNLOCK
 from broker.wire.queues import KEPT_QUEUES, MessageView
 from broker.wire.task_ends import sanitize_name
 
 LARGE_MAX: Final = 200
-"""Maximum number of messages that are read again, because the scan truncated their bodies."""
+"""Maximum number of messages that are read again, because their bodies are long or compressed."""
 
 
 class ChainStep(NamedTuple):
@@ -36,17 +31,12 @@ class QueueScan(QueueReader):
         super().__init__(client, limits)
         self.groups: dict[str, list[MessageView]] = {}  #: parts and their steps, by group ID
         self.chains: dict[str, ChainStep] = {}  #: steps that have later ones, by task ID
-        self.selected: Sequence[MessageView] = ()  #: the messages that `search` yields
-        self._unread: list[PartialScan] = []
+        self.selected: Sequence[MessageView] = ()  #: the messages that `linked` yields
         self._large = 0
-        for message in super().search(Window(), PREVIEW, self._unread):
+        for message in self.scan():
             self._add(message)
-        note_partial_scans(limits, self._unread)
 
-    def search(
-        self, window: Window, preview: int, unread: list[PartialScan], rules_out: object = None
-    ) -> Iterator[MessageView]:
-        unread += self._unread
+    def linked(self, ids: Iterable[str]) -> Iterator[MessageView]:
         return iter(self.selected)
 
     def _add(self, message: MessageView) -> None:
@@ -56,7 +46,7 @@ class QueueScan(QueueReader):
                 "its lost tasks."
             )
         group_id = sanitize_name(message.headers.get("group"))
-        if len(message.body) >= PREVIEW and group_id not in self.groups:
+        if not is_whole(message) and group_id not in self.groups:
             self._large += 1
             if self._large <= LARGE_MAX:
                 message = self.with_full_body(message)

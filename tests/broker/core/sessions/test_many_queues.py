@@ -17,8 +17,6 @@ from broker.services.queues.reconciler import QueueReconciler
 from broker.services.queues.service import QueueService
 from broker.tasks.model.dead_letters import queue_use
 from broker.tasks.selection import Selection, count_in_state
-from broker.tasks.workflow.history import SearchBudget
-from broker.tasks.workflow.queues import PartialScan, note_partial_scans
 from broker.wire.peers import PeerRequest, PeerResponse
 from broker.wire.status import NodeStatus, QueueStatus
 from tests.broker.three_nodes import CLIENT, ThreeNodes, drop_records, hello
@@ -288,14 +286,6 @@ def test_gathered_status_builds_its_rows_in_steps(monkeypatch) -> None:
     cluster.run_until(lambda: bool(gathered))
     assert len(gathered[0].status().queues) == QUEUES
     assert max(cluster.calls) == STEP
-
-
-def test_search_summarizes_many_skipped_queues() -> None:
-    limits = SearchBudget()
-    skipped = [PartialScan(name, "ready", 2, 0) for name in NAMES]
-    note_partial_scans(limits, [*skipped, longest := PartialScan("long", "ready", 900, 100)])
-    assert limits.gaps[0] == longest.text
-    assert limits.gaps[10:] == ["The search skipped 222 more messages in 111 queues."]
 
 
 def test_uncounted_queue_is_not_taken_for_empty_or_unused() -> None:

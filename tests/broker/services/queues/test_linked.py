@@ -19,6 +19,7 @@ from broker.wire.linked import IDS_MAX, UNREADABLE, Cursor, LinkedPage
 from broker.wire.pressure import MEMORY, Gauge
 from broker.wire.task_ends import sanitize_name
 from tests.broker.services.queues.clusters import ALONE, RemovalCluster
+from tests.broker.three_nodes import service_of
 
 LAST = str(uuid4())
 PICKLE = {"content_type": "application/x-python-serialize"}
@@ -82,10 +83,8 @@ def search(shop, *ids, limit=1000, party=None, cursors=()):
 
 
 def index_of(shop):
-    for engine in shop.cluster.engines.values():
-        (service,) = (e for e in engine._clients.services.all if isinstance(e, QueueService))
-        if led := service._links._led.get(1):
-            return led.index
+    engine = shop.cluster.engines[shop.cluster.leader_of(1)]
+    return service_of(engine, QueueService)._links._led[1].index
 
 
 def indexed(shop):
@@ -174,7 +173,7 @@ def test_search_continues_on_new_leader(shop):
 def move_leader(shop):
     leader = shop.cluster.leader_replica(1)
     other = next(e.shards[1] for e in shop.cluster.engines.values() if e.shards[1] is not leader)
-    leader.raft.transfer_leadership(other.raft.id)
+    leader.raft.transfer_leader(other.raft.status().id)
     shop.cluster.run_until(lambda: other.in_service)
 
 
