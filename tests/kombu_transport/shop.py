@@ -10,7 +10,7 @@ from celery import Celery, chord
 from broker.actions.tasks.show_timeline import ShowStages, ShowTimeline
 from broker.actions.tasks.stages_as_text import stages_text
 from broker.client import Client
-from broker.errors import NotFound
+from broker.errors import NotFound, PreconditionFailed
 from broker.tasks.workflow.stage_views import WorkflowStages
 from broker.tasks.workflow.views import Story
 from tests.support.celery_worker import Worker
@@ -67,6 +67,14 @@ class Shop:
 
     def step(self, name: str, *args: Any, **kwargs: Any) -> Any:
         return self.app.signature(f"shop.{name}", args, kwargs, immutable=True)
+
+    def disable_link_index(self, monkeypatch: Any) -> None:
+        """Reject the client's searches by link, as a cluster with a node of 0.5.0 does."""
+
+        def reject(*_: object) -> None:
+            raise PreconditionFailed("node n2 runs an earlier version")
+
+        monkeypatch.setattr(self.client, "_find_linked", reject)
 
     def stages(self, id: str, is_expected: Callable[[WorkflowStages], object]) -> WorkflowStages:
         """Wait for the stages of a workflow to meet a condition, and return them."""

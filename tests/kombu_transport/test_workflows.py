@@ -337,7 +337,7 @@ def test_chain_whose_message_is_not_in_history_continues_only_if_it_is_kept(
     story = failure_timeline(shop, broken.id)
     rest = story.remainder
     assert layout(story) == [("task", [name])] and not rest.steps[0].tasks[0].arguments
-    assert (rest.retry_continues, rest.is_complete) == (continues, False)
+    assert (rest.retry_continues, rest.is_complete) == (continues, continues)
     assert reason in rest.sentence
 
 

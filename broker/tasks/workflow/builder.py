@@ -10,7 +10,7 @@ found.
 """
 
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import closing
 from typing import Final
 
@@ -67,6 +67,14 @@ SLACK_MS: Final = 2000
 """Allowance for worker clock skew and for the transit time of a message or acknowledgement."""
 
 
+class UnknownId(NotFound):
+    """No task or group was found for an ID. With `gaps`, one may exist nevertheless."""
+
+    def __init__(self, text: str, gaps: Sequence[str] = ()) -> None:
+        super().__init__(" ".join((text, *gaps)))
+        self.gaps = gaps
+
+
 class TimelineBuilder:
     """Builds the timeline for a single ID."""
 
@@ -102,7 +110,7 @@ class TimelineBuilder:
             sentence = unsent_sentence("The group", before[0], self._now.stall_reason, self._now_ms)
             return self._timeline(sentence, before=before)
         self._past.note_deleted_runs(0)
-        raise NotFound(self._not_found_message())
+        raise UnknownId(self._not_found_message(), self._limits.gaps)
 
     def find_related(self) -> list[Trace]:
         """Return traces from the ID's workflow, or [] if the ID only has a stored result.
@@ -119,7 +127,7 @@ class TimelineBuilder:
         )
         if not found and not self._past.results([self._full_id]):
             self._past.note_deleted_runs(0)
-            raise NotFound(self._not_found_message())
+            raise UnknownId(self._not_found_message(), self._limits.gaps)
         return found
 
     def _timeline(self, sentence: str, **parts: object) -> Story:
@@ -132,7 +140,7 @@ class TimelineBuilder:
         said = [f"no task or group in virtual host '{vhost}' has the ID '{self._full_id}'."]
         if self._past.is_kept and oldest_ms is not None:
             said.append(f"The history starts at {timestamp_text(oldest_ms)}.")
-        return " ".join(said + self._limits.gaps)
+        return " ".join(said)
 
     def _group(self, id: str, known: list[Trace]) -> GroupStory | None:
         gathering = GroupCollector(self._client, self._past, self._now, self._limits, id)

@@ -56,6 +56,7 @@ QUEUED_ROOTS_MAX: Final = 250
 SEARCH_S: Final = 5.0
 LARGE_MAX: Final = 20
 """Maximum number of task names for which one message is read in full."""
+_UNSTARTED: Final = (Status.QUEUED, Status.SCHEDULED)
 
 
 class WorkflowReader:
@@ -100,7 +101,7 @@ class WorkflowReader:
         self._past.note_deleted_runs(self._start_ms())
         with closing(self._build_graph(self._chord_sizes(), is_changing=is_changing)) as graph:
             found = lay_out(graph, sanitize_name(self._id), self._limits.gaps)
-        if len(self._roots) > ROOTS_MAX and self._groups:
+        if len(self._started_roots()) > ROOTS_MAX and self._groups:
             note = "Tasks that the first group's members sent with `delay` may not be included"
             note += ", unless they have failed."
             return replace(found, gaps=[*found.gaps, note])
@@ -149,6 +150,14 @@ class WorkflowReader:
             for f in trace.followers
         )
 
+    def _started_roots(self) -> list[str]:
+        """Return the roots. If there are many, omit those that are still waiting for a worker."""
+        if len(self._roots) <= ROOTS_MAX:
+            return list(self._roots)
+        lines = (each.line for each in self._traces.values())
+        started = (e for e in lines if e.state not in _UNSTARTED or e.parent_id or e.retries)
+        return list(dict.fromkeys(line.root_id for line in started))
+
     def _start_ms(self) -> int:
         """Return a time before the workflow was sent, or 0 if its start was not found."""
         times = [each.line.sent_ms for each in self._traces.values() if not each.line.parent_id]
@@ -170,7 +179,7 @@ class WorkflowReader:
             polls = {line.task_id for line in lines if line.task == UNLOCK and not line.parent_id}
             body = next((line for line in lines if line.parent_id in polls), None)
             filters += [TaskFilter(leads_to=body.group_id or body.task_id)] if body else []
-        roots = list(self._roots)
+        roots = self._started_roots()
         if len(roots) > ROOTS_MAX:
             filters.append(TaskFilter(states=RETRIABLE, since_ms=self._start_ms()))
             failed = (t.line.root_id for t in self._traces.values() if t.line.state in STOPPING)
@@ -236,7 +245,7 @@ class WorkflowReader:
         ]
         ids = dict.fromkeys(filter(None, (*parents, *retries, *self._missing(), *resent)))
         self._add(self._now.find(list(ids)))
-        roots = list(self._roots)
+        roots = self._started_roots()
         if len(roots) > ROOTS_MAX and self._groups:  # `read` notes what this can miss
             failed = [line.root_id for line in lines if line.state in STOPPING]
             roots = [*(each.root_id for each in self._needed), *failed, *roots][:QUEUED_ROOTS_MAX]

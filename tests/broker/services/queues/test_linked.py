@@ -135,7 +135,7 @@ def test_backlog_is_indexed_without_search_and_pruned(shop):
     shop.ask(p.DismissTasks, tuple(p.task_key(id) for id in names(100) if int(id) % 10))
     wait_s(shop, 6)
     assert indexed(shop) == 10 and search(shop, "g") == names(100)[::10]
-    shop.ask(p.PurgeQueue, "q")
+    shop.ask(p.DismissTasks, tuple(map(p.task_key, names(100))))
     wait_s(shop, 2)
     assert index_of(shop).blocks == []
 
