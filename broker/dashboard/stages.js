@@ -13,7 +13,7 @@ import { Gaps } from "./timeline.js";
 const KINDS = { group: "Group", chord_header: "Chord header" };
 const ABSENT = ["not_run", "not_sent", "unknown"];
 const SCANNED = 2000; // a search that is incomplete or rules out waiting steps may have read this many messages of other workflows
-const HEADLINE_ICONS = { stopped: "paused", unknown: "hung" };
+const HEADLINE_ICONS = { stopped: "paused", canceled: "revoked", unknown: "hung" };
 
 const total = (states) => Object.values(states).reduce((sum, count) => sum + count, 0);
 

@@ -40,8 +40,8 @@ const ENDED = ["SUCCESS", "FAILURE", "REVOKED", "REJECTED", "IGNORED", "LOST"];
 // A running task is STARTED or has a custom state.
 const NOT_RUNNING = ["SCHEDULED", "QUEUED", "CHECKED_OUT", "RETRY", "CRASHED", "INTERRUPTED", "HOLD", "MERGED", "DEAD", "UNKNOWN"];
 
-/** Return whether a task failed without being sent, as a later step of a chain or a chord's callback does. */
-const isUnsent = ({ result, runs: [last] = [] }) => Boolean(result?.raftmq_unsent) || (last?.error === "ChordError" && !last.sent_ms);
+/** Return whether an ID has ended without being sent, like a group, a later step of a chain or a chord's callback. */
+const isUnsent = ({ is_workflow, result, runs: [last] = [] }) => is_workflow || Boolean(result?.raftmq_unsent) || (last?.error === "ChordError" && !last.sent_ms);
 
 /** The detail page of a task or group. */
 function OneTask({ id, vhost }) {
@@ -79,7 +79,7 @@ function OneTask({ id, vhost }) {
     ${may
       ? html`<${Timeline} asked=${timeline} vhost=${vhost} id=${id} workflow=${workflow} result=${resultCard} noted=${stages.data?.stages.length ? stages.data.gaps : []} stack=${isRunning && html`<${Stack} vhost=${vhost} id=${id} isWanted=${wantsStack} />`}>
           <p class="note" hidden=${!data?.again_id}>This task was retried as <a href=${taskLink(vhost, data?.again_id)}>a new task</a>.</p>
-          <div class="checkpoint">${data?.progress && html`<${Checkpoint} of=${data.progress} />`}</div>
+          <div class="checkpoint">${data?.progress && !data.is_workflow && html`<${Checkpoint} of=${data.progress} />`}</div>
           <div class="result">${!hasSucceeded && result}</div>
         <//>`
       : html`<${StatsOnlyNotice} />`}

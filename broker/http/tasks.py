@@ -20,6 +20,7 @@ from broker.tasks.lookup.details import TaskView, lookup_task, view_of
 from broker.tasks.model.in_flight import Report
 from broker.tasks.repair.effect_views import RetryEffects
 from broker.tasks.search_progress import report_search_progress
+from broker.tasks.workflow.task_states import include_workflow
 from broker.wire.task_ends import RESULT_KEY
 
 LOOKUPS_MAX: Final = 4
@@ -74,5 +75,6 @@ class TaskHandlers:
         if found.needs_history:
             async with self._searches:
                 await asyncio.to_thread(found.read_history, report_search_progress)
+                await asyncio.to_thread(include_workflow, client, found)
         async with self._lookups:  # the view reads the checkpoint from the cluster
             return await asyncio.to_thread(view_of, found)

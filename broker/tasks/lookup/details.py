@@ -14,7 +14,6 @@ from broker.tasks.model.in_flight import Report
 from broker.tasks.model.progress import Progress
 from broker.tasks.model.status import Status, is_custom
 from broker.tasks.model.task_json import UNREADABLE, decode_task_json
-from broker.tasks.search_progress import report_search_progress
 from broker.text.redaction import redact
 from broker.text.secret_arguments import is_redacted
 from broker.wire.plain_values import map_strings
@@ -92,8 +91,11 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     held: bool = False  #: set aside, or a unique task that waits for its previous run; no due time
     held_text: str = ""  #: what a held task is waiting for
     revoked_in_flight: bool = False  #: revoked after delivery; only a started task continues
-    progress: Progress | None = None  #: null unless a resumable task has a checkpoint
+    progress: Progress | None = None  #: of a resumable task's checkpoint, or of a workflow
     gap: HistoryGap | None = None  #: set if runs of the task may have been deleted from the history
+    is_workflow: bool = False
+    """The ID is that of a group, or of an unsent or replaced task, so `state` and `progress`
+    describe the workflow that leads to it."""
 
 
 def lookup_task(
@@ -108,10 +110,6 @@ def lookup_task(
         return None if result is None else msgspec.structs.asdict(result)
 
     return TaskLookup(client, task_id, read_result, report_of)
-
-
-def show_task(client: Client, task_id: str) -> TaskView:
-    return view_of(lookup_task(client, task_id).read_history(report_search_progress))
 
 
 def view_of(found: TaskLookup) -> TaskView:
@@ -153,6 +151,7 @@ def view_of(found: TaskLookup) -> TaskView:
         revoked_in_flight=is_on_worker and message is not None and message.revoked_in_flight,
         progress=found.read_progress(),
         gap=found.past.gap,
+        is_workflow=found.workflow is not None and found.status is not Status.UNKNOWN,
     )
 
 

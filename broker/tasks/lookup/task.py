@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from broker.client.queues.messages import Found, Removed
 from broker.errors import Refused
@@ -27,6 +27,14 @@ MESSAGES_MAX: Final = 20
 For any others, only the queue and state are used.
 """
 _PLACE_ORDER: Final = ("checked_out", "ready", "departing", "scheduled", "parked")
+
+
+class WorkflowStandIn(NamedTuple):
+    """What an ID that has no state of its own takes from its workflow."""
+
+    status: Status
+    reason: str  #: why the status is unknown
+    progress: Progress | None  #: in steps
 
 
 class TaskLookup:
@@ -69,10 +77,11 @@ class TaskLookup:
             self._evidence.append(status.result_evidence(self.result, time.time()))
         self.past = TaskHistory()
         self.lost_with: GoneWorker | None = None
+        self.workflow: WorkflowStandIn | None = None  #: see `workflow/task_states.py`
 
     @property
     def status(self) -> Status:
-        return status.decide(self._evidence).status
+        return (self.workflow or status.decide(self._evidence)).status
 
     @property
     def state(self) -> str:
@@ -101,7 +110,9 @@ class TaskLookup:
 
     @property
     def reason(self) -> str:
-        """Why the task will not run or has no due time, or ""."""
+        """Why the task will not run or has no due time, why its state is unknown, or ""."""
+        if self.workflow is not None:
+            return self.workflow.reason
         found, last = self.status, self.past.last
         for evidence, (message, _) in self._messages.items():
             if evidence.status is found:
@@ -124,6 +135,8 @@ class TaskLookup:
 
     def read_progress(self) -> Progress | None:
         """Return a resumable task's progress, unless it has succeeded or access is denied."""
+        if self.workflow is not None and self.workflow.progress is not None:
+            return self.workflow.progress
         if self.status is not Status.SUCCEEDED:
             with suppress(Refused):
                 stored = decode_checkpoint(self._client.results.get(PROGRESS_KEY + self.task_id))

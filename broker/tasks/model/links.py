@@ -21,7 +21,8 @@ from broker.tasks.model.workflows import (
     parse_links,
     parse_signature,
 )
-from broker.wire.task_ends import Follower, sanitize_name
+from broker.wire.queues import PREVIEW_MAX
+from broker.wire.task_ends import FOLLOWERS_MAX, Follower, sanitize_name
 
 REPAIRS_PART: Final = "raftmq_repairs_part"
 """Header that names the chord part that a retry replaces, as (group id, failed task id).
@@ -102,8 +103,19 @@ def read_followers(properties: Mapping[str, Any]) -> tuple[Follower, ...] | None
     if isinstance(listed := properties.get(FOLLOWERS), str):
         with suppress(*UNREADABLE):
             followers: tuple[Follower, ...] = decode_task_json(listed, tuple[Follower, ...])
-            return followers
+            return followers[:FOLLOWERS_MAX]
     return None
+
+
+def message_followers(
+    body: bytes, properties: Mapping[str, Any], group_id: str
+) -> tuple[Follower, ...]:
+    """Return the followers of a task's message, without decoding a large body."""
+    if (listed := read_followers(properties)) is not None or len(body) > PREVIEW_MAX:
+        return listed or ()
+    with suppress(*UNREADABLE):
+        return followers_in(decode_task_json(body, _Body).embed, group_id)
+    return ()
 
 
 def read_body_links(signature: bytes) -> Links:

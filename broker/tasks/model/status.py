@@ -235,7 +235,9 @@ def message_evidence(message: MessageView, use_of: UseOf, *, is_running: bool = 
 def message_reason(message: MessageView, status: Status) -> str:
     """Return why a message gives its task this status, or "" if that needs no explanation."""
     if status is Status.REVOKED:
-        return "revoked" if message.revoked or message.revoked_in_flight else "expired"
+        if message.revoked:
+            return message.reason or "revoked"
+        return "revoked" if message.revoked_in_flight else "expired"
     if status is Status.DEAD:
         return "unroutable" if message.queue == UNROUTABLE_TASKS else death_reason(message)
     return message.held_text if message.held else message.reason

@@ -4,6 +4,7 @@ from typing import Final
 
 import msgspec
 
+from broker.tasks.lookup.progress import ListedProgress
 from broker.wire.tasks import HistoryGap
 
 RUNNING: Final = "running"
@@ -18,14 +19,6 @@ COUNTED_STATES: Final = (*LIVE_STATES, FAILED, SUCCEEDED)
 
 HUNG: Final = "hung"
 RESERVED: Final = "reserved"
-
-
-class ListedProgress(msgspec.Struct, frozen=True):
-    """The progress of a running task, from its checkpoint or from `update_state`."""
-
-    done: int | float | None
-    total: int | float | None
-    state: str = ""  #: the state given to `update_state`
 
 
 class ListedTask(msgspec.Struct, frozen=True, kw_only=True):

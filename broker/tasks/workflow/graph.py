@@ -23,7 +23,7 @@ from broker.tasks.model.status import Status
 from broker.tasks.workflow import views
 from broker.tasks.workflow.stage_views import ACTIVE, STOPPING
 from broker.tasks.workflow.steps import Layout
-from broker.tasks.workflow.traces import Trace, age_key, current_traces
+from broker.tasks.workflow.traces import Trace, age_key, current_traces, is_replaced
 from broker.tasks.workflow.views import GROUP, UNLOCK, TaskLine
 from broker.text.secret_arguments import MASKED
 from broker.wire.task_ends import (
@@ -36,7 +36,9 @@ from broker.wire.task_ends import (
 )
 
 LAYOUTS_MAX: Final = 200
-"""Maximum number of messages whose links are laid out. The others contribute their followers."""
+"""Number of messages whose links are laid out even if other messages have named their steps."""
+_PASSED: Final = frozenset((Status.SUCCEEDED, Status.MERGED, Status.REPLACED))
+_UNSEEN: Final = "\0unseen"
 _BLOCKING: Final = frozenset((*STOPPING, Status.NOT_RUN))
 _PENDING: Final = frozenset((*ACTIVE, Status.NOT_SENT))
 
@@ -55,8 +57,11 @@ class Node:
     awaited: list[Node] = field(default_factory=list)  #: steps that must succeed before it is sent
     next: Node | None = None  #: a later step of its chain, or the body of its chord
     group: Node | None = None  #: the outermost group that contains it
+    own_group: Node | None = None  #: the group that it is a member of
+    members: list[Node] = field(default_factory=list)
     is_header: bool = False
     is_retried: bool = False
+    is_canceled: bool = False  #: it had not succeeded when its workflow was canceled
     ends_chain: bool = False  #: it has not failed, but has left later steps unsent
     chord_body: Follower | None = None  #: waits for it, or for the end of its chain
 
@@ -135,6 +140,10 @@ class Graph:
             if each.task == GROUP and each.header_id
         }
         self._edges: set[tuple[Node, Node]] = set()
+        self._sized = set(sizes)
+        self._named: set[Node] = set()  #: by the followers of a task
+        self._adjacent: set[Node] = set()  #: no step between it and a known one was omitted
+        self._laid_out: set[Node] = set()  #: groups whose members a message has listed
         for trace in traces:
             self._add(trace)
         found = [node for node in self._nodes.values() if node.traces]
@@ -153,8 +162,9 @@ class Graph:
     def close(self) -> None:
         """Break the reference cycles, because a broker node rarely runs a full collection."""
         for node in self.nodes:
-            node.parent = node.next = node.group = None
+            node.parent = node.next = node.group = node.own_group = None
             node.awaited.clear()
+            node.members.clear()
 
     def find(self, id: str) -> Node | None:
         return self._nodes.get(self._originals.get(id, id))
@@ -170,6 +180,61 @@ class Graph:
             [node], lambda each: (n for n in self._later.get(each, ()) if n.id not in ends)
         )
         return [each for each in later if each.was_sent and each is not node]
+
+    def cancel(self, times: Mapping[str, int]) -> None:
+        """Mark the steps of canceled workflows, given the time of each cancellation by ID."""
+        for id, at_ms in times.items():
+            last = self.find(id)
+            steps = [each for each in self.leading_to(last) if not each.members] if last else []
+            is_complete = last is not None and last.count and last.state in _PASSED
+            if not is_complete and not all(_had_ended(each, at_ms) for each in steps):
+                for each in steps:
+                    each.is_canceled = each.state not in _PASSED
+        senders = {node.parent for node in self.nodes}
+        for node in self.nodes if times else ():
+            is_blocked = node.is_canceled or any(each.is_canceled for each in node.awaited)
+            if is_blocked and not (node.was_sent or node in senders or node.state in _PASSED):
+                node.state, node.is_canceled = Status.NOT_RUN, True
+
+    def leading_to(self, last: Node) -> list[Node]:
+        """Return a step or group after all those that it depends on, in execution order."""
+
+        def needs(node: Node) -> list[Node]:
+            # An unsent member waits for its group, but not for the other members.
+            found = [each for each in node.awaited if each is not node.own_group] + node.members
+            if node is last and (group := node.own_group) and group in node.awaited:
+                found += (each for each in group.awaited if each.own_group is not group)
+            parent = node.parent
+            is_next = parent and parent.traces and node.traces and not found
+            if is_next and parent and parent.traces[0].precedes(node.traces[0]):
+                found.append(parent)
+            return found
+
+        return dependency_order([last], needs)
+
+    def last_after(self, node: Node) -> Node:
+        """Return the last step or the outermost group that a node leads to."""
+        later = dependency_order([node], lambda each: filter(None, [each.next or each.own_group]))
+        return next((each for each in later if "\0" not in each.id), node)
+
+    def names_all(self, steps: Sequence[Node]) -> bool:
+        """Return whether these steps omit none between them, and no member of their groups."""
+        for node in steps:
+            if not node.was_sent and self._may_skip(node) and not node.members:
+                return False
+            if node.count or node in self._laid_out or node.state == Status.SUCCEEDED:
+                continue
+            senders = (each for each in node.awaited if each.count and each.own_group is not node)
+            if not node.members or any(each.state in ACTIVE for each in senders if each.was_sent):
+                return False
+        return not any(node.id.endswith(_UNSEEN) for node in steps)
+
+    def has_size(self, group: Node) -> bool:
+        """Return whether the result backend has reported the number of a group's members."""
+        return group.id in self._sized
+
+    def _may_skip(self, node: Node) -> bool:
+        return node in self._named and node not in self._adjacent
 
     def _node(self, id: str, task: str = "") -> Node:
         id = self._originals.get(id, id)
@@ -191,7 +256,7 @@ class Graph:
     def _add(self, trace: Trace) -> None:
         line = trace.line
         node = self._node(line.task_id)
-        if line.state == Status.IGNORED and line.message == REPLACED_TEXT:
+        if is_replaced(line.state, line.message):
             heir, earlier = node, self._replaced.setdefault(node.id, [])
             node = self._node(f"{heir.id}\0{len(earlier)}")
             node.state, node.next, node.parent = (
@@ -229,9 +294,13 @@ class Graph:
             self._join(node, trace.line.group_id, trace.line.group_index, trace)
         node.chord_body = node.chord_body or enclosing_body(trace.line, trace.followers)
         last = node.next if node.state == Status.REPLACED and node.next else node
-        for each in trace.followers:
+        count = len(trace.followers)
+        for at, each in enumerate(trace.followers):
             is_group = each.task == GROUP
             step = self._group(each.task_id) if is_group else self._node(each.task_id, each.task)
+            self._named.add(step)
+            if count < 2 * EDGE_SIGNATURES or not EDGE_SIGNATURES <= at <= count - EDGE_SIGNATURES:
+                self._adjacent.add(step)
             if each.group_index >= 0:
                 self._join(step, each.group_id, each.group_index, trace)
             if last is node or last.next is None:
@@ -277,7 +346,7 @@ class Graph:
             if not trace.followers or is_whole.get(trace.followers):
                 continue
             is_whole[trace.followers] = False
-            if trace.links and left:
+            if trace.links and (left > 0 or self._has_unknown_steps(trace, sent)):
                 left -= 1
                 layout = Layout(trace.links)
                 self._lay_out(node, layout, sent)
@@ -286,6 +355,12 @@ class Graph:
             not whole and len(followers) >= 2 * EDGE_SIGNATURES
             for followers, whole in is_whole.items()
         )
+
+    def _has_unknown_steps(self, trace: Trace, sent: set[Node | None]) -> bool:
+        groups = (f.task_id if f.task == GROUP else f.header_id for f in trace.followers)
+        if any(self.find(id) not in sent for id in groups if id):
+            return True
+        return any(self._may_skip(self._node(each.task_id)) for each in trace.followers)
 
     def _lay_out(
         self, node: Node, layout: Layout, sent: set[Node | None], *, is_callback: bool = False
@@ -296,7 +371,14 @@ class Graph:
             if stage.kind in (views.GROUP_STEP, views.HEADER_STEP):
                 step = self._group(stage.group_id or f"{first.task_id or last.id}\0group")
                 step.is_header |= stage.kind == views.HEADER_STEP
-                for at, task in enumerate(() if step in sent else stage.tasks):
+                tasks = stage.tasks
+                if step in sent:  # a running task may have sent only some of them
+                    is_sending = node.state in ACTIVE and step not in self._laid_out
+                    tasks = [
+                        t for t in tasks if is_sending and t.task_id and not self.find(t.task_id)
+                    ]
+                self._laid_out.add(step)
+                for at, task in enumerate(tasks):
                     member = self._node(task.task_id or f"{step.id}\0{at}", task.task)
                     member.group = step
                     self._order(step, member)
@@ -305,6 +387,7 @@ class Graph:
                 step = self._node(first.task_id or f"{last.id}\0{first.task}", first.task)
                 if stage.group_id and step.group is None:
                     step.group = self._group(stage.group_id)
+            self._adjacent.add(step)
             if not is_callback:
                 last.next = step  # followers skip the middle of a long chain
             self._order(last, step)
@@ -314,12 +397,16 @@ class Graph:
         seen = Counter(node.group.id for node in self._nodes.values() if node.group)
         for id, count in seen.items():
             if (missing := self._sizes[id] - count) > 0:
-                node = self._node(f"{id}\0unseen")
+                node = self._node(id + _UNSEEN)
                 node.state, node.count, node.group = Status.UNKNOWN, missing, self._nodes[id]
 
     def _nest_groups(self) -> None:
         """Put each step in the group of its successor, since only a chain's last task names it."""
         nodes = self._nodes.values()
+        for node in nodes:
+            if (group := node.group) is not None:
+                node.own_group = group
+                group.members.append(node)
         for node in dependency_order(nodes, lambda node: filter(None, (node.next, node.group))):
             outer = (node.next and node.next.group) or (node.group and node.group.group)
             node.group = outer or node.group
@@ -365,6 +452,12 @@ def ends_chain(run: TaskLine) -> bool:
     """Return whether a run has left the later steps of its chain unsent on purpose."""
     is_ignored = run.state == Status.IGNORED and run.message != REPLACED_TEXT
     return is_ignored or run.message == SHORTENED_TEXT
+
+
+def _had_ended(node: Node, at_ms: int) -> bool:
+    if node.line is None or not node.was_sent:
+        return node.state not in (Status.NOT_SENT, Status.UNKNOWN)
+    return node.state not in ACTIVE and (node.line.ended_ms or node.line.sent_ms or 0) < at_ms
 
 
 def _sent_ms(node: Node) -> int:

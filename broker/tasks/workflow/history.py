@@ -1,8 +1,9 @@
 """Reads finished runs and stored results within the time budget of a single request."""
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import islice
 from math import inf
 from typing import Any, Final, NamedTuple
 
@@ -10,13 +11,16 @@ from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX, chunked, decode_or_none
 from broker.client.tasks.gaps import find_gap
 from broker.errors import PreconditionFailed
+from broker.tasks.cancellations import canceled_among
 from broker.tasks.gap_notes import missing_runs_text
+from broker.tasks.model.chord_keys import CHORD_KEY
 from broker.tasks.model.links import UNKNOWN_LINKS, Links, read_links
 from broker.tasks.model.status import Status
 from broker.tasks.repair.kept import find_kept, own_retry_id, read_previews
 from broker.tasks.repair.retry import SENT_KEY, Note
 from broker.tasks.repair.retry_message import decode_kept_message, retry_id
-from broker.tasks.workflow.graph import Node
+from broker.tasks.workflow.graph import Graph, Node
+from broker.tasks.workflow.stage_views import STOPPING
 from broker.tasks.workflow.traces import (
     Trace,
     current_line,
@@ -114,6 +118,17 @@ class HistoryReader:
         """Return the workers that disconnected in the last day."""
         return self._client.tasks.gone_workers()
 
+    def chord_sizes(self, traces: Iterable[Trace]) -> dict[str, int]:
+        """Return by group ID the sizes that RaftMQ's backend has for the first few chords."""
+        ids = dict.fromkeys(f.header_id for each in traces for f in each.followers)
+        return {
+            id: progress.size
+            for id in islice(filter(None, ids), DETAILS_MAX)
+            if is_valid_result_key(CHORD_KEY + id)
+            and (progress := self._client.results.chord_progress(CHORD_KEY + id))
+            and progress.size
+        }
+
     def results(self, task_ids: Sequence[str]) -> list[Trace]:
         """Return traces for the tasks that have a final result in RaftMQ's result backend.
 
@@ -158,6 +173,19 @@ def read_failure(client: Client, line: TaskLine) -> Failure | None:
     body = json_of(content.body, tuple[Any, Any, Any])
     links = read_links(content.headers, content.body, content.properties)
     return Failure(new_id, True, body and body[2], links)
+
+
+def read_graph(
+    client: Client, traces: Sequence[Trace], sizes: Mapping[str, int], *, is_changing: bool = False
+) -> Graph:
+    """Return the graph of these traces, with the outcomes that only the result store has."""
+    graph = Graph(traces, sizes, is_changing=is_changing)
+    unsuccessful = [node for node in graph.nodes if node.state in (*STOPPING, Status.IGNORED)]
+    if completed := completed_ids(client, latest_ended(unsuccessful), traces):
+        graph.close()
+        graph = Graph(traces, sizes, is_changing=is_changing, completed=completed)
+    graph.cancel(canceled_among(client, (node.id for node in graph.nodes)))
+    return graph
 
 
 def latest_ended(steps: Iterable[Node]) -> list[Node]:

@@ -39,6 +39,7 @@ def lay_out(graph: Graph, id: str, gaps: Sequence[str]) -> WorkflowStages:
     verdict, current = Verdict(graph, gaps), graph.find(id)
     stages, steps = _stages(verdict.steps), verdict.steps
     is_alone = sum(len(box.nodes) for boxes in stages for box in boxes) < 2
+    failed = [node for node in steps if node.state in views.FAILED]
     tree = tree_rows(steps, current)
     is_branching = bool(tree) and any(len(boxes) > 1 for boxes in stages)
     return WorkflowStages(
@@ -47,7 +48,7 @@ def lay_out(graph: Graph, id: str, gaps: Sequence[str]) -> WorkflowStages:
         states=_counts(steps),
         stages=[] if is_alone and not verdict.errbacks else _folded(stages, current),
         errbacks=_rows(verdict.errbacks),
-        failed_steps=sum(node.state in views.FAILED and node.was_sent for node in steps),
+        failed_steps=sum(node.was_sent and not node.is_canceled for node in failed),
         gaps=verdict.gaps,
         tree=tree,
     )
@@ -189,6 +190,7 @@ def _headline(verdict: Verdict, stages: list[list[_Box]], *, is_numbered: bool) 
     return {
         VerdictState.FAILED: f"{start} failed{at}.",
         VerdictState.STOPPED: f"{start} stopped{at}.",
+        VerdictState.CANCELED: f"{start} was canceled{at}.",
         VerdictState.RUNNING: f"The workflow is in progress{at}.",
         VerdictState.UNKNOWN: "No failure was found, but the workflow's history is incomplete.",
         VerdictState.ENDED_EARLY: f"The workflow ended early{at}.",

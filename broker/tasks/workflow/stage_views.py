@@ -35,6 +35,7 @@ class VerdictState(StrEnum):
 
     FAILED = "failure"
     STOPPED = "stopped"
+    CANCELED = "canceled"
     RUNNING = "running"
     SUCCEEDED = "success"
     ENDED_EARLY = "ended_early"
@@ -97,14 +98,14 @@ class WorkflowStages(msgspec.Struct, frozen=True, kw_only=True):
     """The whole workflow that a task or group belongs to."""
 
     state: VerdictState
-    """failure, stopped (such as by a revocation), running, success, ended_early (a step skipped the
-    later ones on purpose), or unknown if no failure was found but tasks may be missing.
+    """failure, canceled, stopped (such as by a revocation), running, success, ended_early (a step
+    skipped the later ones on purpose), or unknown if no failure was found but tasks may be missing.
     """
     sentence: str
     states: dict[Status, int]  #: see `StageRow`; excludes errbacks
     stages: list[WorkflowStage]  #: empty if no other task is related to the requested one
     errbacks: list[StageRow]
-    failed_steps: int  #: number of tasks that were sent, failed and have not been retried
+    failed_steps: int  #: number of tasks that have failed, and were neither retried nor canceled
     gaps: list[str]  #: notes on information that is missing from this response
     tree: list[TreeRow] = []
     """The tasks in depth-first order, with siblings by start time, and without errbacks. Empty

@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -11,6 +11,7 @@ from broker.tasks.model import status
 from broker.tasks.model.dead_letters import REASONS
 from broker.tasks.model.followers import followers_in
 from broker.tasks.model.headers import build_run_record, eta_ms
+from broker.tasks.model.links import read_followers
 from broker.tasks.model.status import Evidence, Status
 from broker.tasks.model.task_json import UNREADABLE, decode_task_json
 from broker.tasks.status_context import StatusContext
@@ -21,6 +22,7 @@ from broker.wire.queues import FAILED_TASKS, LOST_TASKS, UNROUTABLE_TASKS, Messa
 from broker.wire.task_ends import (
     CHORD_ERROR,
     MESSAGE_MAX,
+    REPLACED_TEXT,
     REQUEUE_ERRORS,
     TRACEBACK_MAX,
     EndState,
@@ -45,6 +47,24 @@ class Trace(NamedTuple):
     evidence: Evidence = status.NO_EVIDENCE
     links: Any = None  #: the third element of a JSON message's body, not yet validated
     is_kept: bool = False  #: the history has the message of this run
+    key: str = ""  #: fairness key
+
+    @property
+    def ids(self) -> set[str]:
+        """The IDs of the task, of its group and of its followers."""
+        later = (id for each in self.followers for id in each.ids)
+        return {self.line.task_id, self.line.group_id, *later} - {""}
+
+    @property
+    def workflow_id(self) -> str:
+        """The ID that `delay()` returned for the task's workflow, as far as the task names it."""
+        last = unsent_line(self.followers[-1]) if self.followers else self.line
+        return last.task_id if last.group_index is None else last.group_id or last.task_id
+
+    def precedes(self, child: Trace) -> bool:
+        """Return whether a task that this one has sent is its next step, or its replacement."""
+        later = {id for each in self.followers for id in each.ids}
+        return not child.ids.isdisjoint({self.line.task_id, *later})
 
 
 def trace_of_row(row: EndedTask) -> Trace:
@@ -62,7 +82,7 @@ def trace_of_row(row: EndedTask) -> Trace:
         traceback=end.traceback,
     )
     evidence = status.run_evidence(line.state, end.sent_ms, row.ended_ms)
-    return Trace(line, end.followers, evidence, is_kept=end.kept is not None)
+    return Trace(line, end.followers, evidence, is_kept=end.kept is not None, key=end.key)
 
 
 def trace_of_message(message: MessageView, around: StatusContext) -> Trace:
@@ -84,10 +104,12 @@ def trace_of_message(message: MessageView, around: StatusContext) -> Trace:
         worker=name,
         due_ms=due_ms,
         begun_ms=begun_ms or None,
+        message=status.message_reason(message, state) if state is Status.REVOKED else "",
         note=note,
     )
     _, _, links = body_of(message) or (None, None, None)
-    return Trace(line, followers_in(links, end.group_id), evidence, links)
+    followers = followers_in(links, end.group_id) or read_followers(message.properties) or ()
+    return Trace(line, followers, evidence, links, key=end.key)
 
 
 def _line(end: TaskEnd, **more: Any) -> TaskLine:
@@ -141,11 +163,17 @@ def json_of(data: bytes | str | None, kind: Any) -> Any:
 
 def trace_of_result(task_id: str, data: bytes | None) -> Trace | None:
     """Return the trace of a stored result, or None unless the result has a final state."""
-    stored = json_of(data, dict[str, Any]) or {}
+    return trace_of_meta(task_id, json_of(data, dict[str, Any]) or {})
+
+
+def trace_of_meta(task_id: str, stored: Mapping[str, Any]) -> Trace | None:
+    """Like `trace_of_result`, for a result that has been decoded."""
     evidence = status.result_evidence({**stored, "status": str(stored.get("status"))}, time.time())
     if (state := evidence.status) not in views.FINAL_STATES:
         return None
     error = stored.get("result") if state != Status.SUCCEEDED else None
+    if isinstance(error, BaseException):  # from the application's backend
+        error = {"exc_type": type(error).__name__}
     error = error if isinstance(error, dict) else {}
     # The exception of an unsent task is another task's, and may repeat that task's secrets.
     if stored.get(status.UNSENT_FIELD) or error.get("exc_type") == CHORD_ERROR:
@@ -208,6 +236,11 @@ def is_redelivery(line: TaskLine, last: TaskLine) -> bool:
     """Return whether `line` has the message that was requeued after the run `last`."""
     is_same = last.retries == line.retries and (line.sent_ms or 0) <= (last.ended_ms or 0)
     return is_same and last.state in REQUEUE_ERRORS
+
+
+def is_replaced(state: str, message: str) -> bool:
+    """Return whether a run has ended by calling `replace`."""
+    return state == Status.IGNORED and message == REPLACED_TEXT
 
 
 def was_sent(traces: Iterable[Trace]) -> bool:

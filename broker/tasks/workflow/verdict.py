@@ -22,11 +22,16 @@ class Verdict:
     The states failure and stopped need only the unsuccessful runs and their retries.
     """
 
-    def __init__(self, graph: Graph, gaps: Sequence[str] = ()) -> None:
-        """`gaps` are the reasons why the graph may lack tasks. With any, it is not a success."""
-        self.errbacks = find_errbacks(graph)
+    def __init__(
+        self, graph: Graph, gaps: Sequence[str] = (), *, among: Sequence[Node] | None = None
+    ) -> None:
+        """Judge a whole graph, or only the steps `among`, which lead to the last of them.
+
+        `gaps` are the reasons why the graph may lack tasks. With any, it is not a success.
+        """
+        self.errbacks = find_errbacks(graph) if among is None else []
         apart = {*self.errbacks, *(node.group for node in self.errbacks)}
-        self.steps = [node for node in graph.nodes if node not in apart]
+        self.steps = [node for node in among or graph.nodes if node not in apart]
         groups = {node.group for node in self.steps if node.count}
         tasks = [n for n in self.steps if n.count or not (n.group or n in groups)]
         self.gaps = list(gaps)
@@ -34,25 +39,26 @@ class Verdict:
             self.gaps.append(
                 "Some of the workflow's tasks were not found in the history or the queues."
             )
-        if graph.omits_steps:
+        if graph.omits_steps and not (among and graph.names_all(among)):
             self.gaps.append(
                 "Some unsent steps may be omitted, because their message is too large, "
                 "is not JSON or was not kept."
             )
-        is_cut = any(node.state == Status.NOT_RUN and node.next is None for node in tasks)
+        ends = [node for node in tasks if node.next is None or (among and node is among[-1])]
+        is_cut = any(node.state == Status.NOT_RUN for node in ends)
         early = [node for node in tasks if is_cut and node.ends_chain]
         #: steps that have ended early, but for which a chord keeps waiting
         self.blockers = [node for node in early if node.chord_body]
         stops = [*filter(_is_stop, tasks), *self.blockers]
         failed = [node for node in tasks if node.state in views.FAILED]
+        self._stops = [*(node for node in failed if node.was_sent), *stops] or failed
+        stops, failed = ([n for n in some if not n.is_canceled] for some in (stops, failed))
         self.state = VerdictState.SUCCEEDED if tasks else VerdictState.UNKNOWN
         for state, self.causes in (
             (VerdictState.FAILED, failed if any(node.was_sent for node in failed) else []),
+            (VerdictState.CANCELED, [node for node in tasks if node.is_canceled]),
             (VerdictState.STOPPED, stops),
-            (
-                VerdictState.FAILED,
-                failed,
-            ),  # chord bodies, without a part that explains their failure
+            (VerdictState.FAILED, failed),  # chord bodies whose failure no part explains
             (VerdictState.RUNNING, [node for node in tasks if node.state in views.ACTIVE]),
             (VerdictState.UNKNOWN, []),
             (VerdictState.ENDED_EARLY, early),
@@ -64,6 +70,12 @@ class Verdict:
             ):
                 self.state = state
                 break
+
+    @property
+    def failures(self) -> list[TaskLine]:
+        """The runs that have stopped the workflow, unless they were revoked on purpose."""
+        lines = (n.line if n.state == Status.EXPECTED else _accident_of(n) for n in self._stops)
+        return list(filter(None, lines))
 
     @property
     def failed_run(self) -> TaskLine | None:

@@ -10,7 +10,7 @@ from celery.worker.request import Request
 
 from broker.client import TaskFilter
 from broker.errors import AccessRefused
-from broker.tasks.lookup.details import show_task
+from broker.tasks.workflow.task_states import show_task
 from broker.wire.queues import ENDS_TASKS, WORKER
 from kombu_transport import task_state
 from tests.kombu_transport.lifecycle.support import WAIT_S, define, history_of, lose_next_task

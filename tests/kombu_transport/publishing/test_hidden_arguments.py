@@ -14,7 +14,7 @@ from broker.actions.tasks.retry import Again, retry_task
 from broker.cli.commands.task_as_text import task_text
 from broker.client import Client, TaskFilter, TaskRun
 from broker.protocol import Content, decode_content
-from broker.tasks.lookup.details import show_task
+from broker.tasks.workflow.task_states import show_task
 from broker.wire.task_ends import RESULT_KEY
 from kombu_transport.message import encode_message
 from tests.end_to_end.queries import read

@@ -17,8 +17,8 @@ from broker.errors import PreconditionFailed
 from broker.http.messages import MessageChoice, change_messages
 from broker.protocol import encode_content, task_key
 from broker.services.queues.lost_names import MESSAGES_MAX
-from broker.tasks.lookup.details import show_task
 from broker.tasks.repair import kept, retry
+from broker.tasks.workflow.task_states import show_task
 from broker.wire.queues import FAILED_TASKS, LOST_TASKS
 from broker.wire.task_ends import EndState, KeptMessage, TaskEnd
 from tests.kombu_transport.worker.failures.kept_site import LARGE, Site, keep, lose

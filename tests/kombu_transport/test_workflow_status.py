@@ -1,0 +1,318 @@
+"""Tests of the status that the ID of a real workflow has, from its `delay()` to its end."""
+
+import json
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import chain, chord, group
+from click.testing import CliRunner
+
+from broker.actions.tasks.retry_many import RunAgain
+from broker.cli import cli
+from broker.client.queues.statuses import own_queues
+from broker.tasks.workflow import step_reader
+from broker.tasks.workflow.queues import QueueReader
+from broker.tasks.workflow.status import (
+    IdKind,
+    find_open_ids,
+    find_sent_workflows,
+    read_status,
+    resolve_id,
+)
+from broker.tasks.workflow.status_views import WorkflowStatus
+from raftmq import task_state
+from tests.kombu_transport.shop import Shop
+from tests.kombu_transport.workflow_shapes import build
+from tests.support.cluster import Cluster, eventually
+from tests.support.entry_points import entry_points_installed
+from tests.support.full_history import fill_history
+
+pytestmark = pytest.mark.slow
+
+#: (steps when it is sent, steps in the end, steps that succeed although the special one fails)
+STEPS = {
+    "chain": (3, 3, 1),
+    "callback": (1, 1, 0),
+    "chain as errback": (1, 1, 0),
+    "long parts": (21, 21, 8),
+    "group": (3, 3, 2),
+    "group of chains": (6, 6, 4),
+    "chord": (4, 4, 2),
+    "chord of chains": (8, 8, 4),
+    "chord of chords": (8, 8, 5),
+    "two chords": (7, 7, 5),
+    "group as body": (5, 5, 4),
+    "unsent groups": (6, 6, 0),
+    "replaced by task": (2, 3, 1),
+    "replaced by group": (3, 7, 4),
+    "replaced part": (3, 5, 2),
+    "long chain": (25, 25, 12),
+}
+
+
+@pytest.fixture(scope="module")
+def shop(single: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    with (
+        entry_points_installed(tmp_path_factory.mktemp("installed")),
+        Shop(single, tmp_path_factory.mktemp("status")) as shop,
+    ):
+        yield shop
+
+
+@pytest.fixture
+def idle(shop: Shop, single: Cluster, tmp_path: Path) -> Iterator[Shop]:
+    """A shop in another virtual host, whose worker has not been started."""
+    other = Shop(single, tmp_path)
+    with other.client, other.app:
+        yield other
+
+
+def brief(status: WorkflowStatus) -> tuple[str, int, int | None, bool]:
+    return status.state, status.done, status.total, status.is_finished
+
+
+def wait_for(shop: Shop, id: str, is_reached: Callable[[WorkflowStatus], object]) -> WorkflowStatus:
+    """Poll a workflow, whose `done` must not decrease, and which must not finish any earlier."""
+    ends, done = time.monotonic() + 20, 0
+    while not is_reached(status := read_status(shop.client, id)):
+        assert status.state != "unknown" and not status.is_finished, status
+        assert status.done >= done and time.monotonic() < ends, status
+        done = status.done
+    return status
+
+
+def finished(shop: Shop, id: str) -> WorkflowStatus:
+    return wait_for(shop, id, lambda status: status.is_finished)
+
+
+def retry(shop: Shop, id: str) -> None:
+    RunAgain(workflow=id, skip_errbacks=False).act(shop.client)
+
+
+def test_workflow_is_queued_with_its_total_once_it_is_sent(idle: Shop, shop: Shop) -> None:
+    for shape, (total, _, _) in STEPS.items():
+        id = build(idle, shape).apply_async().id
+        status = read_status(idle.client, id)
+        assert (shape, brief(status), status.gaps) == (shape, ("queued", 0, total, False), [])
+    other = read_status(shop.client, id)
+    assert brief(other) == ("unknown", 0, None, False) and "outbox" in other.gaps[0]
+
+
+@pytest.mark.parametrize("shape", STEPS)
+def test_workflow_runs_fails_and_succeeds_after_a_retry(
+    shop: Shop, shape: str, tmp_path: Path
+) -> None:
+    gate, fixed = tmp_path / "gate", tmp_path / "fixed"
+    _, total, done = STEPS[shape]
+    id = build(shop, shape, gate=str(gate), fixed=str(fixed)).apply_async().id
+    try:
+        status = wait_for(shop, id, lambda status: status.done == done and len(status.running) == 1)
+        assert (brief(status), status.gaps) == (("running", done, total, False), [])
+    finally:
+        gate.touch()
+    (running,), status = status.running, finished(shop, id)
+    assert (brief(status), status.gaps) == (("failed", done, total, True), [])
+    assert [(e.task_id, e.error) for e in status.failures] == [(running.task_id, "KeyError")]
+    fixed.touch()
+    retry(shop, id)
+    status = finished(shop, id)
+    assert brief(status) == ("succeeded", total, total, True)
+    assert (status.failures, status.running, status.gaps) == ([], [], [])
+
+
+def test_every_id_resolves_to_its_own_steps_and_to_the_whole_workflow(
+    shop: Shop, tmp_path: Path
+) -> None:
+    gate, s = tmp_path / "gate", shop.step
+    header = group(s("fetch", gate=str(gate)), shop.part("nobody"))
+    result = chain(s("prepare"), header, s("merge"), s("report")).apply_async()
+    merge, header = result.parent, result.parent.parent
+    (fetch, part), prepare = header.results, header.parent
+    try:
+        wait_for(shop, result.id, lambda status: status.done == 1 and status.running)
+        for each, kind, expected in (
+            (prepare, IdKind.TASK, ("succeeded", 1, 1, True)),
+            (part, IdKind.TASK, ("running", 1, 2, False)),
+            (header, IdKind.GROUP, ("running", 1, 3, False)),
+            (merge, IdKind.UNSENT, ("running", 1, 4, False)),
+            (result, IdKind.UNSENT, ("running", 1, 5, False)),
+        ):
+            found = resolve_id(shop.client, each.id)
+            assert (found.kind, brief(found.status)) == (kind, expected)
+            assert found.workflow_id == result.id
+        assert [line.task_id for line in found.running + found.waiting] == [fetch.id, part.id]
+        assert found.done_ids == {prepare.id}
+        assert found.open_ids == {fetch.id, part.id, merge.id, result.id}
+        assert find_open_ids(shop.client, [merge.id, prepare.id, "other"]) == ({merge.id}, [])
+    finally:
+        gate.touch()
+        shop.client.delete_queue("nobody")
+    status = finished(shop, result.id)
+    assert brief(status) == ("failed", 2, 5, True)
+    assert [(each.task_id, each.state) for each in status.failures] == [(part.id, "revoked")]
+
+
+def test_tasks_that_a_step_sends_are_other_workflows(shop: Shop) -> None:
+    inner = shop.part("unread") | shop.step("parse").set(task_id="inner")
+    id = (shop.step("nightly", inner, shop.part(how="fail")) | shop.step("report")).apply_async().id
+    assert brief(finished(shop, id)) == ("succeeded", 2, 2, True)
+    assert brief(read_status(shop.client, "inner")) == ("queued", 0, 2, False)
+    assert "inner" in find_sent_workflows(shop.client, resolve_id(shop.client, id))
+
+
+def test_step_is_unfinished_until_its_last_retry(shop: Shop) -> None:
+    later = (shop.part(how="later") | shop.part()).apply_async().id
+    status = wait_for(shop, later, lambda status: status.state == "running" and not status.running)
+    assert brief(status) == ("running", 0, 2, False)
+    status = finished(shop, (shop.part(how="retry") | shop.part()).apply_async().id)
+    assert (brief(status), len(status.failures)) == (("failed", 0, 2, True), 1)
+
+
+def test_workflow_that_stops_without_an_error_is_finished(shop: Shop) -> None:
+    def outcome(canvas: Any) -> tuple[str, int]:
+        status = finished(shop, canvas.apply_async().id)
+        return status.state, status.done
+
+    assert outcome(shop.part()) == ("succeeded", 1)
+    assert outcome(shop.part(how="ignore")) == ("ended_early", 1)
+    assert outcome(shop.part(how="ignore") | shop.part()) == ("ended_early", 1)
+    assert outcome(shop.part(how="end") | shop.part()) == ("ended_early", 1)
+    assert outcome(chord([shop.part(how="ignore"), shop.part()], shop.total())) == ("failed", 2)
+    revoked = (shop.part().set(countdown=3600) | shop.part()).apply_async()
+    revoked.parent.revoke()
+    assert finished(shop, revoked.id).state == "canceled"
+
+
+def test_long_chain_has_its_total_throughout(shop: Shop) -> None:
+    ids = [f"long-{at}" for at in range(200)]
+    chain(shop.part().set(task_id=id) for id in ids).apply_async()
+
+    def is_finished(status: WorkflowStatus) -> bool:
+        assert status.total in (200, None)
+        return status.is_finished
+
+    assert brief(wait_for(shop, ids[-1], is_finished)) == ("succeeded", 200, 200, True)
+    assert brief(read_status(shop.client, ids[99])) == ("succeeded", 100, 100, True)
+
+
+@pytest.mark.parametrize("options", [{}, {"compression": "zlib"}, {"serializer": "pickle"}])
+def test_large_or_opaque_message_is_found(idle: Shop, options: dict[str, str]) -> None:
+    first = idle.part("celery", "x" * 200_000).set(**options)
+    id = (first | idle.part() | idle.part()).apply_async().id
+    assert brief(read_status(idle.client, id)) == ("queued", 0, 3, False)
+    status = read_status(idle.client, (first | group(idle.part(), idle.part())).apply_async().id)
+    total = None if "serializer" in options else 3
+    assert (brief(status), bool(status.gaps)) == (("queued", 0, total, False), total is None)
+
+
+def test_status_is_the_same_with_a_polling_backend_or_none(single: Cluster, tmp_path: Path) -> None:
+    with Shop(single, tmp_path, f"file://{tmp_path}") as other:
+        id = chord([other.part(), other.part()], other.total() | other.part()).apply_async().id
+        assert brief(finished(other, id)) == ("succeeded", 4, 4, True)
+        ignored = (other.part().set(ignore_result=True) for _ in range(3))
+        assert brief(finished(other, chain(ignored).apply_async().id)) == ("succeeded", 3, 3, True)
+
+
+def test_task_state_and_task_show_agree_with_the_status(shop: Shop, tmp_path: Path) -> None:
+    def shown(id: str) -> tuple[str, int]:
+        result = CliRunner().invoke(cli, ["task", "show", id, "--json", "--url", shop.url])
+        state = task_state(shop.app, id).state
+        assert json.loads(result.stdout)["state"] == state
+        return state, result.exit_code
+
+    gate = tmp_path / "gate"
+    assert shown((shop.part("unread") | shop.part()).apply_async().id) == ("QUEUED", 0)
+    members = group(shop.part(), shop.part(gate=str(gate))).apply_async().id
+    replaced = shop.step("replace", shop.part(gate=str(gate)) | shop.part()).delay().id
+    try:
+        for id, total in ((members, 2), (replaced, 3)):
+            wait_for(shop, id, lambda status: status.done == 1 and status.running)
+            progress = task_state(shop.app, id).progress
+            assert (shown(id), progress.done, progress.total) == (("STARTED", 0), 1, total)
+    finally:
+        gate.touch()
+    finished(shop, members)
+    assert (shown(members), shown("none")) == (("SUCCESS", 0), ("UNKNOWN", 1))
+    assert "outbox" in task_state(shop.app, "none").reason
+
+
+def test_running_step_has_its_own_progress(shop: Shop, tmp_path: Path) -> None:
+    gate = tmp_path / "gate"
+    result = (shop.part(gate=str(gate), password="hunter2") | shop.part()).apply_async()
+    try:
+        wait_for(shop, result.id, lambda status: status.running)
+        meta = {"current": 3, "total": 7, "token": "hunter2"}
+        shop.app.backend.store_result(result.parent.id, meta, "PROGRESS")
+        status = read_status(shop.client, result.id)
+        assert [(e.done, e.total, e.state) for e in status.running] == [(3, 7, "PROGRESS")]
+        assert "hunter2" not in repr(status)
+    finally:
+        gate.touch()
+
+
+def test_step_that_is_sent_between_two_reads_keeps_the_workflow_unfinished(
+    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The search of the queues misses the first step on one shard, and its successor on another."""
+    gate, linked = tmp_path / "gate", QueueReader.linked
+    id = (shop.part(gate=str(gate)) | group(shop.part(), shop.part("unread"))).apply_async().id
+
+    def miss_once(self: QueueReader, ids: list[str]) -> list[Any]:
+        monkeypatch.setattr(QueueReader, "linked", linked)
+        gate.touch()
+        wait_for(shop, id, lambda status: status.done == 2)
+        return []
+
+    monkeypatch.setattr(QueueReader, "linked", miss_once)
+    assert brief(read_status(shop.client, id)) == ("running", 2, 3, False)
+
+
+def test_deleted_history_is_a_gap(tmp_path: Path) -> None:
+    with Cluster(tmp_path / "cluster", 1) as cluster, Shop(cluster, tmp_path) as own:
+        ids = [build(own, shape).apply_async().id for shape in ("chord", "group")]
+        ids.append(build(own, "chain", how="fail").apply_async().id)
+        for id in ids:
+            finished(own, id)
+        fill_history(own.client, "celery", failures=False)
+        statuses = [read_status(own.client, id) for id in ids]
+    assert [(each.state, each.total, each.is_finished) for each in statuses] == [
+        ("succeeded", None, True),  # from its stored result
+        ("unknown", None, False),
+        ("failed", None, True),
+    ]
+    assert all("history" in each.gaps[0] for each in statuses)
+
+
+def test_removed_step_stops_its_workflow_before_and_after_it_is_finalized(idle: Shop) -> None:
+    def quiet() -> Any:
+        return idle.part().set(ignore_result=True)
+
+    ids = [each.apply_async().id for each in (quiet() | quiet(), group(quiet(), quiet()))]
+    idle.client.purge_queue("celery")
+
+    def check() -> None:
+        for id in ids:
+            status = read_status(idle.client, id)
+            assert brief(status) == ("failed", 0, 2, True)
+            assert status.failures[0].message.startswith("purged")
+
+    check()
+    with idle:
+        eventually(
+            lambda: not own_queues(idle.client, name="celery")[0].unfinalized, 20, "finalization"
+        )
+        check()
+
+
+def test_steps_before_the_recent_period_are_found(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids = {shape: build(shop, shape).apply_async().id for shape in ("chord of chains", "chain")}
+    for id in ids.values():
+        finished(shop, id)
+    monkeypatch.setattr(step_reader, "RECENT_MS", -60_000)
+    for shape, id in ids.items():
+        assert read_status(shop.client, id).done == STEPS[shape][1]
