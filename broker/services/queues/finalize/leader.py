@@ -23,6 +23,7 @@ from broker.services.queues.finalize.pending import HOUR_MS, PendingFinalization
 from broker.services.queues.machine import QueueMachine
 from broker.tasks.model.dead_letters import was_finalized
 from broker.tasks.model.headers import build_run_record
+from broker.tasks.model.links import message_followers
 from broker.wire import commands as c
 from broker.wire.queues import (
     BEAT_DUE,
@@ -271,4 +272,6 @@ def _encode_history_record(task: Content, ending: int, detail: str, sent_ms: int
     state = EndState.MERGED if ending == Ending.MERGED else EndState.REVOKED
     end = build_run_record(task.headers, state, sent_ms)
     end.message = truncate_text(removal_reason(ending, detail), MESSAGE_MAX)
+    if not task.body.endswith(_NO_CALLBACKS):
+        end.followers = message_followers(task.body, task.properties, end.group_id)
     return encode_end(end)
