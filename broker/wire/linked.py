@@ -68,6 +68,7 @@ class LinkedMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     payload_bytes: int  #: size of the whole payload
     body_bytes: int  #: size of the whole body if `payload` has only its start, otherwise 0
     payload: bytes  #: empty unless the message simply waits; `Browse` has its details
+    removal: str = ""  #: why the message has left its queue, if a worker has yet to finalize it
 
 
 class LinkedPage(msgspec.Struct, frozen=True, array_like=True):

@@ -1,10 +1,11 @@
 """Serves `FindLinked`, and decides when the leaders' link indexes grow and shrink."""
 
 from collections import deque
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from broker import protocol as p
 from broker.core.cluster.cluster import Cluster
@@ -19,7 +20,7 @@ from broker.wire import plans
 from broker.wire.commands import Enqueue, decode, last_id
 from broker.wire.features import Release
 from broker.wire.pressure import MEMORY
-from broker.wire.queues import DEATHS, MessageState, Seen
+from broker.wire.queues import DEATHS, Ending, MessageState, Seen, removal_reason
 from broker.wire.task_ends import NAME_MAX
 
 BACKLOG_MIN: Final = 1024
@@ -164,7 +165,11 @@ class LinkSearch:
                 continue
             message = decode(data)
             assert isinstance(message, Enqueue), (shard.number, id)
-            for queue, seen in view.locate(id, message.queues):
+            if not (places := view.locate(id, message.queues)):
+                for each in self._removed(shard, question.vhost, id, message):
+                    found.append(each)
+                    size += len(each.payload)
+            for queue, seen in places:
                 record = queue_by_id(queue)
                 if record is not None and record.vhost == question.vhost:
                     found.append(_describe(record.name, seen, message, shard.machine.time_of(id)))
@@ -172,6 +177,20 @@ class LinkSearch:
             if size >= question.bytes_max or shard.bytes_read >= read_max:
                 break
         return found, id
+
+    def _removed(
+        self, shard: Shard, vhost: str, id: int, message: Enqueue
+    ) -> Iterator[wire.LinkedMessage]:
+        """Yield a message that was revoked, purged or merged, until it is in the task history."""
+        pending = shard.machine[QueueMachine].view.pending_finalizations
+        records = list(map(self._cluster.topology.queue_by_id, message.queues))
+        names = [(each.vhost, each.name) for each in records if each is not None]
+        for key in names if all(records) else pending:  # a deleted queue has no record
+            if key[0] == vhost and key in pending and (ending := pending[key].ending_of(id)):
+                seen = Seen(id, MessageState.READY, 0, revoked=ending[0] != Ending.MERGED)
+                plain = replace(message, options=None)  # `Browse` does not show it
+                found = _describe(key[1], seen, plain, shard.machine.time_of(id))
+                yield replace(found, removal=removal_reason(*ending))
 
 
 def _describe(queue: str, seen: Seen, message: Enqueue, published_ms: int) -> wire.LinkedMessage:

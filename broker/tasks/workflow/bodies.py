@@ -22,7 +22,7 @@ _XZ_MEMORY_MAX: Final = 128 << 20
 def view_of(found: LinkedMessage, now_ms: int, most: int) -> MessageView | None:
     """Return a message with up to `most` bytes of its body, or None if only `Browse` can."""
     content, seen = content_of(found.payload), found.seen
-    if not found.payload or DEATHS in content.headers:
+    if not found.payload or (DEATHS in content.headers and not found.removal):
         return None
     return MessageView(
         queue=found.queue,
@@ -37,6 +37,7 @@ def view_of(found: LinkedMessage, now_ms: int, most: int) -> MessageView | None:
         bytes=found.payload_bytes,
         due_ms=seen.due_ms,
         expires_ms=seen.expires_ms,
+        reason=found.removal,
         revoked=seen.revoked,
         lost=seen.lost,
         task=string_in(content.headers, "task"),
