@@ -14,7 +14,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker.client import Client
-from broker.tasks.model.chord_keys import CHORD_KEY
 from broker.tasks.model.headers import string_in
 from broker.tasks.model.status import Status
 from broker.tasks.repair.retry_message import retry_id
@@ -26,10 +25,8 @@ from broker.tasks.workflow.history import (
     DETAILS_MAX,
     HistoryReader,
     SearchBudget,
-    completed_ids,
-    is_valid_result_key,
-    latest_ended,
     read_failure,
+    read_graph,
 )
 from broker.tasks.workflow.layout import lay_out
 from broker.tasks.workflow.queues import QueueReader
@@ -86,7 +83,7 @@ class WorkflowReader:
     def read_runs(self) -> Graph:
         """Like `read`, but return the graph, and search the queues only for retries."""
         self._add(self._now.find(self._read_finished()))
-        return self._build_graph({})
+        return read_graph(self._client, list(self._traces.values()), {})
 
     def read(self) -> WorkflowStages:
         """Return the workflow's stages, or raise `NotFound` if the ID is unknown."""
@@ -99,22 +96,15 @@ class WorkflowReader:
         is_changing = len(self._traces) > count
         self._read_history()
         self._past.note_deleted_runs(self._start_ms())
-        with closing(self._build_graph(self._chord_sizes(), is_changing=is_changing)) as graph:
+        traces = list(self._traces.values())
+        sizes = self._past.chord_sizes(traces)
+        with closing(read_graph(self._client, traces, sizes, is_changing=is_changing)) as graph:
             found = lay_out(graph, sanitize_name(self._id), self._limits.gaps)
         if len(self._started_roots()) > ROOTS_MAX and self._groups:
             note = "Tasks that the first group's members sent with `delay` may not be included"
             note += ", unless they have failed."
             return replace(found, gaps=[*found.gaps, note])
         return found
-
-    def _build_graph(self, sizes: dict[str, int], *, is_changing: bool = False) -> Graph:
-        traces = list(self._traces.values())
-        graph = Graph(traces, sizes, is_changing=is_changing)
-        unsuccessful = [node for node in graph.nodes if node.state in (*STOPPING, Status.IGNORED)]
-        if completed := completed_ids(self._client, latest_ended(unsuccessful), traces):
-            graph.close()
-            return Graph(traces, sizes, is_changing=is_changing, completed=completed)
-        return graph
 
     def _add(self, traces: Iterable[Trace]) -> None:
         for trace in traces:
@@ -266,13 +256,3 @@ class WorkflowReader:
                 self._limits.note_gap(
                     "Later steps may be omitted, because a message is too large or is not JSON."
                 )
-
-    def _chord_sizes(self) -> dict[str, int]:
-        ids = dict.fromkeys(f.header_id for t in self._traces.values() for f in t.followers)
-        return {
-            id: progress.size
-            for id in islice(filter(None, ids), DETAILS_MAX)
-            if is_valid_result_key(CHORD_KEY + id)
-            and (progress := self._client.results.chord_progress(CHORD_KEY + id))
-            and progress.size
-        }
