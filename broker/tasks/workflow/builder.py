@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from broker.client import Client
 from broker.errors import NotFound
+from broker.tasks.cancellations import canceled_among
 from broker.tasks.model.status import Status
 from broker.tasks.repair.retry import read_retry_note
 from broker.tasks.repair.retry_message import retry_id
@@ -93,6 +94,20 @@ class TimelineBuilder:
         """Return the timeline, or raise `NotFound` if the ID is unknown."""
         runs = self._runs()
         leads = self._past.runs(TaskFilter(leads_to=self._id), LEADS_MAX).traces
+        story = self._describe(runs, leads)
+        task, group = story.task, story.group
+        is_over = task.state == Status.SUCCEEDED if task else group and group.ended == group.size
+        if is_over:
+            return story
+        later = (each.workflow_id for each in (*runs, *leads))
+        if not canceled_among(self._client, {self._id, *later}.union(*(t.ids for t in runs))):
+            return story
+        if story.runs or group:
+            return replace(story, sentence=f"{story.sentence} Its workflow was canceled.")
+        name = (task.task or "The task") if task else "The group"
+        return replace(story, sentence=f"{name} will not run, because its workflow was canceled.")
+
+    def _describe(self, runs: list[Trace], leads: list[Trace]) -> Story:
         if was_sent(runs):
             return self._for_task(runs, leads)
         stored = runs[-1:] or self._past.results([self._full_id])

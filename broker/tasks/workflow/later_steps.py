@@ -5,6 +5,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker.client import Client
+from broker.tasks.cancellations import canceled_among
 from broker.tasks.model.links import Links
 from broker.tasks.model.status import Status
 from broker.tasks.repair.retry import read_retry_note
@@ -70,7 +71,9 @@ class RemainderReader:
         if is_stopped:
             self._update_states(steps, task)
             is_dead = any(each.line.state == Status.DEAD for each in traces)
-            if not retried_as and all(each.state == Status.NOT_SENT for each in steps[0].tasks):
+            if canceled_among(self._client, set().union(*(each.ids for each in traces))):
+                continues, sentence = False, "A canceled workflow cannot be retried."
+            elif not retried_as and all(each.state == Status.NOT_SENT for each in steps[0].tasks):
                 continues, sentence = self._outlook(task, followers, failure, is_dead)
                 if continues and failure:
                     sentence += self._errback_caution(failure.links)
