@@ -15,6 +15,7 @@ const SKIP_REASONS = {
   not_kept: "whose arguments were not kept (keep_arguments=False)",
   without_message: "with no stored message (too large, or the callback of a failed chord, whose failed parts can be retried instead)",
   dismissed: "dismissed",
+  canceled: "whose workflow was canceled",
   without_queue: "whose queue no longer exists",
   unverified: "that may have succeeded since, because later runs have been deleted from the history",
 };

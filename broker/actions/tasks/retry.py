@@ -25,6 +25,7 @@ from broker.client import Content, TaskFilter, TaskRun
 from broker.client.queues.messages import Found
 from broker.errors import NotFound, PreconditionFailed, Refused
 from broker.protocol import task_key
+from broker.tasks.cancellations import canceled_among
 from broker.tasks.lookup.details import TaskResult, result_of
 from broker.tasks.lookup.history import TaskHistory, has_failed, read_task_history
 from broker.tasks.model.chord_keys import RETRIED_S, retried_key
@@ -42,6 +43,7 @@ from broker.tasks.repair.retry_message import build_retry_message, decode_kept_m
 from broker.tasks.search_progress import report_search_progress
 from broker.tasks.workflow.traces import body_of
 from broker.text.secret_arguments import NOT_KEPT
+from broker.wire.cancellations import CANCELED_TEXT
 from broker.wire.keys import KEY
 from broker.wire.plain_values import escape_surrogates
 from broker.wire.queues import LOST_OUTCOME, PREVIEW_MAX
@@ -103,6 +105,8 @@ def retry_task(client: Client, id: str, how: Again, origin: str) -> RetryOutcome
     else:
         content, priority = kept or _rebuilt_message(client, failed, origin)
         run = FailedRun.from_run(failed, has_message=True, content=content)
+    if retry.canceled_runs(client, [run]):
+        raise _canceled(id)
     queue = how.queue or run.queue
     reader = EffectReader(client)
     found = reader.effects([run.links if kept else UNKNOWN_LINKS])
@@ -180,6 +184,12 @@ def _earlier_retry(
     return None if past.end is not None else retry.read_retry_note(client, note_id(id))
 
 
+def _canceled(id: str) -> PreconditionFailed:
+    return PreconditionFailed(
+        f"task '{id}' belongs to a canceled workflow, which cannot be retried; send a new one"
+    )
+
+
 def _no_queue(queue: str) -> NotFound:
     return NotFound(f"there is no queue '{queue}': specify another queue for the task")
 
@@ -187,6 +197,8 @@ def _no_queue(queue: str) -> NotFound:
 def _outcome(client: Client, run: FailedRun, verdict: Verdict, queue: str) -> RetryOutcome:
     if verdict is Verdict.SUCCEEDED:
         raise PreconditionFailed(f"task '{run.task_id}' has succeeded since it failed; {FORCE}")
+    if verdict is Verdict.CANCELED:
+        raise _canceled(run.task_id)
     if verdict is Verdict.WITHOUT_QUEUE:
         raise _no_queue(queue)
     if verdict is Verdict.UNVERIFIED:
@@ -272,6 +284,10 @@ def _result(client: Client, id: str) -> TaskResult | None:
 def _from_result(
     client: Client, id: str, past: TaskHistory, how: Again, origin: str
 ) -> RetryOutcome:
+    end = past.end
+    is_discarded = end is not None and end.message == CANCELED_TEXT
+    if is_discarded or canceled_among(client, [id, end.group_id if end else id]):
+        raise _canceled(id)
     result = _result(client, id)
     try:
         task = task_from_result(id, result)

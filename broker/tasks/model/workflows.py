@@ -13,6 +13,12 @@ CHAIN: Final = "chain"
 GROUP: Final = "group"
 CHORD: Final = "chord"
 
+LEADS_TO: Final = "raftmq_leads_to"
+"""Header with a task's ID and those that it leads to, if an operator's retry has cut those links.
+
+The ID comes first, because applications copy headers.
+"""
+
 
 class Signature(NamedTuple):
     """A node of the tree. Its children are not parsed yet."""
@@ -98,23 +104,28 @@ def chords_after(links: dict[str, Any]) -> list[str]:
 def ids_led_to(task_id: object, group_id: object, links: object) -> Iterator[str]:
     """Yield the IDs of a task and its group, and of every task and group that it leads to.
 
-    A task is a step of the workflow of each of these IDs, which may repeat.
+    A task is a step of the workflow of each of these IDs, which may repeat. `links` may also have
+    the task's `LEADS_TO` header.
     """
     if task_id:
         yield str(task_id)
     if group_id:
         yield str(group_id)
-    if not (isinstance(links, dict) and (links.get("chain") or links.get("chord"))):
+    if not isinstance(links, dict):
+        return
+    if LEADS_TO in links:
+        yield from _former_links(links, task_id)
+    if not (links.get("chain") or links.get("chord")):
         return
     # A worker calls this for every step, so it does not build a `Signature` for each node.
     left, seen = [links.get("chord"), links.get("chain")], set()
     while left:
-        if isinstance(each := left.pop(), list | tuple):
-            left += each
-        elif isinstance(each, dict):
+        if isinstance(each := left.pop(), dict):
             options = _as_dict(each.get("options"))
             if id := options.get("task_id"):
                 yield str(id)
+            if headers := options.get("headers"):
+                yield from _former_links(_as_dict(headers), id)
             if (group := options.get("group_id")) and (group := str(group)) not in seen:
                 yield group
                 if body := options.get("chord"):  # each part has a copy
@@ -124,6 +135,14 @@ def ids_led_to(task_id: object, group_id: object, links: object) -> Iterator[str
                 left.append(chain)
             if each.get("subtask_type"):
                 left += map(_as_dict(each.get("kwargs")).get, ("tasks", "header", "body"))
+        elif each and isinstance(each, list | tuple):
+            left += each
+
+
+def _former_links(headers: dict[str, Any], task_id: object) -> Iterator[str]:
+    match headers.get(LEADS_TO):
+        case [str(id), *ids] if id == task_id:
+            yield from map(str, ids)
 
 
 def _steps_of(chain: object) -> Sequence[Any]:

@@ -17,7 +17,7 @@ from broker.tasks.model.links import UNKNOWN_LINKS, Links, read_links
 from broker.tasks.model.status import Status
 from broker.tasks.repair import kept as kept_messages
 from broker.tasks.repair.kept import KeptTask, own_retry_id
-from broker.tasks.repair.retry_message import retry_id
+from broker.tasks.repair.retry_message import retry_id, workflow_ids
 from broker.text.secret_arguments import NOT_KEPT
 from broker.wire.task_ends import (
     FAILED_NAMES,
@@ -66,6 +66,7 @@ class FailedRun(NamedTuple):
     priority: int = 0  #: of that message
     is_recorded: bool = True  #: false if only that message is left of the run
     sent_ms: int | None = None
+    workflow_ids: tuple[str, ...] = ()  #: see the function of that name
 
     @classmethod
     def from_run(
@@ -80,7 +81,8 @@ class FailedRun(NamedTuple):
         links = UNKNOWN_LINKS if content is None else _links_of(content)
         is_body = is_failed_body(run.sent_ms, run.error)
         failed = cls(*known, new_id, is_lost, has_message, long_id, *kept, links, is_body)
-        return failed._replace(sent_ms=run.sent_ms)
+        ids = (run.group_id,) if content is None else workflow_ids(content)
+        return failed._replace(sent_ms=run.sent_ms, workflow_ids=ids)
 
     @property
     def full_id(self) -> str:
@@ -154,13 +156,14 @@ def read_kept_details(client: Client, runs: Sequence[FailedRun]) -> list[FailedR
     """Add the links of the runs' kept messages, and the ID of any retry that has started."""
     own_ids = {run.kept: own_retry_id(run.kept, run.full_id) for run in runs if run.kept}
     previews = kept_messages.read_previews(client, own_ids)
-    links = {place: _links_of(content) for place, content in previews}
+    details = {place: (_links_of(content), workflow_ids(content)) for place, content in previews}
     claims = kept_messages.read_claims(client, own_ids.values())
 
     def detailed(run: FailedRun, place: Found) -> FailedRun:
         claim = claims.get(own_ids[place])
         new_id = claim.task_id if claim and must_adopt(run, own_ids[place], claim) else run.new_id
-        return run._replace(new_id=new_id, links=links.get(place, UNKNOWN_LINKS))
+        links, ids = details.get(place, (UNKNOWN_LINKS, run.workflow_ids))
+        return run._replace(new_id=new_id, links=links, workflow_ids=ids)
 
     return [run if run.kept is None else detailed(run, run.kept) for run in runs]
 

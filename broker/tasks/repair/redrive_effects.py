@@ -31,6 +31,7 @@ _SKIPPED: Final = {
     Verdict.SUCCEEDED: "the task has since succeeded",
     Verdict.WITHOUT_QUEUE: "the task's queue no longer exists (use --to to choose a destination)",
     Verdict.UNVERIFIED: "an interrupted retry may have run (use `raftmq task retry ID --force`)",
+    Verdict.CANCELED: "the task's workflow has been canceled",
     Verdict.SKIPPED_ERRBACKS: AFTER_ERRBACK,
 }
 

@@ -36,6 +36,7 @@ from broker.client.tasks.gaps import SLACK_MS, complete_since, find_gap
 from broker.client.tasks.runs import TaskRun
 from broker.errors import InvalidArgument, NotFound, Refused, ResourceLocked
 from broker.protocol import Content, task_key
+from broker.tasks.cancellations import canceled_among
 from broker.tasks.model.dead_letters import is_dead_letter
 from broker.tasks.model.task_json import UNREADABLE, decode_task_json
 from broker.tasks.repair import kept as kept_messages
@@ -88,6 +89,7 @@ class Verdict(Enum):
     WITHOUT_MESSAGE = "without_message"
     WITHOUT_QUEUE = "without_queue"
     UNVERIFIED = "unverified"  #: later runs have been deleted, so it may have succeeded since
+    CANCELED = "canceled"  #: its workflow has been canceled
     SKIPPED_ERRBACKS = "skipped_errbacks"  #: its errbacks have run, or are unknown
 
 
@@ -156,8 +158,9 @@ def run_again(
 
     Returns:
         The number of runs for each outcome: `sent`, `already`, `succeeded`, `without_message`,
-        `without_queue`, `unverified` and `skipped_errbacks`. Runs that have been deleted from the
-        history are not counted; see `Tasks.gap`. Nor are lost tasks that have been dismissed.
+        `without_queue`, `unverified`, `canceled` and `skipped_errbacks`. Runs that have been
+        deleted from the history are not counted; see `Tasks.gap`. Nor are lost tasks that have
+        been dismissed.
     """
     chosen = select_retries(client, wanted)
     if skip_errbacks:
@@ -290,6 +293,7 @@ def assign_verdicts(
                     chosen.leftovers.append(run)
             elif own:
                 chosen.letters[run.task_id] = own
+    verdicts |= dict.fromkeys(canceled_runs(client, chosen.runs(Verdict.SENT)), Verdict.CANCELED)
     left = chosen.runs(Verdict.SENT)
     last, succeeded = latest_final_runs(client, left, say)
     # Read this after the search, so that it covers the deletions that the search has missed.
@@ -318,6 +322,13 @@ def assign_verdicts(
         elif run.ended_ms < (failures_ms if run.is_retained else runs_ms):
             verdicts[run] = Verdict.UNVERIFIED
     return chosen
+
+
+def canceled_runs(client: Client, runs: Sequence[FailedRun]) -> list[FailedRun]:
+    """Return the runs that belong to a canceled workflow, whose retries no worker would start."""
+    ids = (id for run in runs for id in (run.full_id, *run.workflow_ids))
+    canceled = canceled_among(client, ids).keys() if runs else set()
+    return [run for run in runs if not canceled.isdisjoint((run.full_id, *run.workflow_ids))]
 
 
 def _own_letters(run: FailedRun, letters: Collection[Found]) -> list[Found]:

@@ -12,6 +12,8 @@ Another header names the first failed task, whose stored failure the worker repl
 is omitted if a chord waits for the task, because a backend that reads the results of the parts
 would then send the body of a chord that the operator was told to send again.
 
+A third header keeps the IDs that the task has led to, so that it can be canceled with its workflow.
+
 Only JSON bodies are parsed, and argument values are preserved exactly. Nothing is ever unpickled.
 """
 
@@ -30,9 +32,9 @@ from broker.tasks.model.links import REPAIRS_CHAIN, REPAIRS_PART, read_links
 from broker.tasks.model.original_task import ORIGINAL, Original, read_original
 from broker.tasks.model.progress import RESUMES
 from broker.tasks.model.task_json import UNREADABLE, decode_task_json, encode_task_json
-from broker.tasks.model.workflows import parse_signature
+from broker.tasks.model.workflows import LEADS_TO, ids_led_to, parse_signature
 from broker.wire.queues import DEATHS
-from broker.wire.task_ends import KeptMessage, sanitize_name
+from broker.wire.task_ends import NAME_MAX, KeptMessage, sanitize_name
 from broker.wire.unique import RESENT, UNIQUE
 
 _RETRY_ID_NAMESPACE: Final = UUID("6f0e5d1c-8a43-4b7e-9c52-3d1a7be4f920")
@@ -41,6 +43,9 @@ _DROPPED_HEADER_PREFIXES: Final = (DEATHS, "x-deduplication-", "x-first-death-",
 """Prefixes of the headers that apply only to the original message."""
 _CHORD_OPTIONS: Final = ("chord", "group_id", "group_index")
 _PART_IDS: Final = ("group_id", "task_id")
+
+WORKFLOW_IDS_MAX: Final = 16
+"""Maximum number of IDs by which a failed task's workflow is known: the first and last ones."""
 
 _verbatim = msgspec.json.Decoder(tuple[Raw, Raw, dict[str, Any]], float_hook=Raw)
 _CODECS: Final[tuple[tuple[Callable[[bytes], Any], Callable[[Any], bytes]], ...]] = (
@@ -69,6 +74,21 @@ def decode_kept_message(kept: KeptMessage | None) -> Content | None:
     return content if content is not None and {"task", "id"} <= content.headers.keys() else None
 
 
+def workflow_ids(content: Content) -> tuple[str, ...]:
+    """Return the IDs whose cancellation applies to a task, as far as its body can be read."""
+    headers, links = content.headers, {}
+    with suppress(*UNREADABLE):
+        links = decode_task_json(content.body, tuple[Any, Any, dict[str, Any]])[2]
+    links[LEADS_TO] = headers.get(LEADS_TO)
+    return _ids_of(headers.get("id"), headers.get("group"), links)
+
+
+def _ids_of(task_id: object, group_id: object, links: dict[str, Any]) -> tuple[str, ...]:
+    short = (id for id in ids_led_to(task_id, group_id, links) if len(id) <= NAME_MAX)
+    ids, half = tuple(dict.fromkeys(short)), WORKFLOW_IDS_MAX // 2
+    return ids if len(ids) <= WORKFLOW_IDS_MAX else ids[:half] + ids[-half:]
+
+
 def build_retry_message(old: Content, new_id: str, *, start_over: bool = False) -> Content:
     """Return a copy of a task message, reset to run as a new task with the id `new_id`."""
     headers = {
@@ -85,6 +105,7 @@ def build_retry_message(old: Content, new_id: str, *, start_over: bool = False) 
         "expires": None,
         "group": None,  # keeps result backends from counting the task toward a chord
         "group_index": None,
+        LEADS_TO: [new_id, *workflow_ids(old)],
         RESUMES: None if start_over else old.headers["id"],
     }
     if UNIQUE in headers:
@@ -130,4 +151,5 @@ def _detach(signature: Any) -> None:
         if not parts:
             headers = msgspec.convert(options.get("headers"), dict[str, Any] | None) or {}
             ids = [options.get(name) for name in _PART_IDS]
-            signature["options"]["headers"] = {**headers, REPAIRS_PART: ids}
+            led_to = _ids_of(options.get("task_id"), options.get("group_id"), options)
+            signature["options"]["headers"] = {**headers, REPAIRS_PART: ids, LEADS_TO: led_to}

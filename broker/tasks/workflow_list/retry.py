@@ -5,6 +5,8 @@ from math import inf
 from typing import Final, NamedTuple
 
 from broker.client import Client, TaskRun
+from broker.errors import PreconditionFailed
+from broker.tasks.cancellations import canceled_among
 from broker.tasks.model.status import Status
 from broker.tasks.repair.failed_runs import ProgressReporter
 from broker.tasks.repair.retry import RUNS_MAX, Selection, Verdict, select_retries
@@ -42,7 +44,10 @@ def select_steps(client: Client, id: str, wanted: TaskFilter, say: ProgressRepor
 
     Raises:
         NotFound: The ID is unknown.
+        PreconditionFailed: The workflow has been canceled.
     """
+    if canceled_among(client, [id]):
+        raise PreconditionFailed(f"workflow '{id}' was canceled, and cannot be retried")
     say("reading the workflow")
     with closing(WorkflowReader(client, id, SearchBudget(inf), RUNS_MAX).read_runs()) as graph:
         return _select(client, id, graph, wanted, say)

@@ -9,7 +9,7 @@ from typing import Any, Final
 from kombu.exceptions import OperationalError
 
 from broker.errors import RaftMQError
-from broker.tasks.model.workflows import ids_led_to
+from broker.tasks.model.workflows import LEADS_TO, ids_led_to
 from kombu_transport.publishing.broker_requests import with_broker
 from kombu_transport.publishing.steps import current_request
 from kombu_transport.runtime.canceled_workflows import is_any_canceled, may_be_canceled
@@ -41,7 +41,9 @@ def revoking_canceled_steps(app: Any) -> Iterator[None]:
 def note_sent(message: Any) -> None:
     """Record a task message that Celery is about to publish."""
     if (sent := _SENT.get()) is not None and isinstance(message.body, tuple):  # protocol 2
-        sent.append((message.headers.get("id"), message.headers.get("group"), message.body[2]))
+        headers, links = message.headers, message.body[2]
+        links = links | {LEADS_TO: headers[LEADS_TO]} if LEADS_TO in headers else links
+        sent.append((headers.get("id"), headers.get("group"), links))
 
 
 def _revoke(app: Any, ids: list[str]) -> None:

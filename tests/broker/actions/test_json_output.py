@@ -161,7 +161,7 @@ KEYS = {
         *("sent", "already", "succeeded", "without_message", "without_queue", "lost", "names"),
         *("not_kept", "tasks", "since_ms", "until_ms", "dry_run", "unverified", "gap"),
         *("effects", "skipped_errbacks", "skipped_effects", "skipped_names", "skipped_lost"),
-        *("incomplete", "still_kept", "awaiting_worker", "cleared", "dismissed"),
+        *("incomplete", "still_kept", "awaiting_worker", "cleared", "dismissed", "canceled"),
     },
     "deploy mark v1": {"name", "at_ms"},
     "deploy list": {"name", "at_ms", "vhost", "note"},
