@@ -14,6 +14,7 @@ they are neither evicted nor purged.
 import struct
 from hashlib import blake2b
 from typing import Annotated, Final
+from zlib import crc32
 
 import msgspec
 
@@ -35,6 +36,7 @@ CANCELED_MAX: Final = PAGE * PAGES_MAX
 """Maximum number of cancellations in `KEEP_S`. Further ones are rejected."""
 
 HASH_BYTES: Final = 10
+CHECKSUM_BYTES: Final = 4
 TIME_BYTES: Final = 6
 ENTRY: Final = struct.Struct(f"<{HASH_BYTES}s{TIME_BYTES}s")
 """The hash of an ID, and the `encode_time` of its cancellation."""
@@ -65,8 +67,10 @@ class Cancellation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def id_hash(vhost: str, id: str) -> bytes:
-    data = f"{vhost}\0{id}".encode(errors="backslashreplace")
-    return blake2b(data, digest_size=HASH_BYTES).digest()
+    """Return an ID's hash. It starts with a checksum of the ID, which is faster to compute."""
+    data = id.encode("utf-8", "backslashreplace")
+    rest = blake2b(b"%b\0%b" % (vhost.encode(), data), digest_size=HASH_BYTES - CHECKSUM_BYTES)
+    return crc32(data).to_bytes(CHECKSUM_BYTES) + rest.digest()
 
 
 def encode_time(unix_s: float) -> bytes:

@@ -2,6 +2,7 @@
 
 The copy is a hash table of the list's entries. In a full bucket, the oldest entry is
 overwritten, so nothing is ever deleted. At the list's limit, a bucket is half full on average.
+A filter, with a bit for each checksum that has been added, rules out most IDs without a search.
 
 Only the main process writes. It raises the table's *version* after each change, and a request
 remembers the version at which it was last found not to be canceled. So a task is normally looked
@@ -13,12 +14,26 @@ from _thread import allocate_lock  # gevent and eventlet replace the one in `thr
 from collections.abc import Iterable
 from mmap import mmap
 from typing import Any, Final
+from zlib import crc32
 
 from kombu_transport.runtime import shared_memory
-from kombu_transport.runtime.shared_memory import BUCKET_BYTES, BUCKETS, CANCELED_AT
+from kombu_transport.runtime.shared_memory import (
+    BUCKET_BYTES,
+    BUCKETS,
+    CANCELED_AT,
+    FILTER_AT,
+    FILTER_BYTES,
+)
 from kombu_transport.runtime.which_broker import has_raftmq_transport
 lazy from broker.tasks.model.workflows import ids_led_to
-lazy from broker.wire.cancellations import ENTRY, HASH_BYTES, KEEP_S, encode_time, id_hash
+lazy from broker.wire.cancellations import (
+    CHECKSUM_BYTES,
+    ENTRY,
+    HASH_BYTES,
+    KEEP_S,
+    encode_time,
+    id_hash,
+)
 lazy from kombu_transport.url import address_of
 
 _CHECKED: Final = "raftmq_checked"  #: a message property
@@ -37,6 +52,8 @@ def add_entries(entries: bytes) -> None:
             if canceled_at > oldest:
                 at, has_changed = _place_for(table, hash), True
                 table[at : at + ENTRY.size] = hash + max(canceled_at, _time_at(table, at, hash))
+                checksum = int.from_bytes(hash[:CHECKSUM_BYTES])
+                table[FILTER_AT + checksum % FILTER_BYTES] |= 1 << (checksum >> 29)
         if has_changed:  # starting from the time, because a message can bring another's property
             memory.canceled_version[0] = (memory.canceled_version[0] or time.time_ns()) + 1
 
@@ -59,20 +76,24 @@ def _time_at(table: mmap, at: int, hash: bytes) -> bytes:
 def forget_canceled() -> None:
     """Empty the table, once no worker runs in this process."""
     if (memory := shared_memory.current) is not None and memory.canceled_version[0]:
-        memory.canceled_version[0], size = 0, BUCKETS * BUCKET_BYTES
-        memory.mapping[CANCELED_AT : CANCELED_AT + size] = bytes(size)
+        memory.canceled_version[0], size = 0, FILTER_BYTES + BUCKETS * BUCKET_BYTES
+        memory.mapping[FILTER_AT : FILTER_AT + size] = bytes(size)
 
 
 def _bucket_of(hash: bytes) -> int:
-    return CANCELED_AT + (hash[0] << 8 | hash[1]) % BUCKETS * BUCKET_BYTES
+    return CANCELED_AT + (hash[-2] << 8 | hash[-1]) % BUCKETS * BUCKET_BYTES
 
 
 def is_any_canceled(app: Any, ids: Iterable[str]) -> bool:
     """Return whether any of these task or group IDs is canceled. False outside a worker."""
     if (memory := shared_memory.current) is None or not memory.canceled_version[0]:
         return False
-    table, vhost = memory.mapping, getattr(app, _VHOST, None) or _note_vhost(app)
+    table = memory.mapping
     for id in ids:
+        checksum = crc32(id.encode("utf-8", "backslashreplace"))
+        if not table[FILTER_AT + checksum % FILTER_BYTES] & 1 << (checksum >> 29):
+            continue
+        vhost = getattr(app, _VHOST, None) or _note_vhost(app)
         start = _bucket_of(hash := id_hash(vhost, id))
         at = table.find(hash, start, start + BUCKET_BYTES)
         if at >= 0 and _time_at(table, at, hash) > encode_time(time.time() - KEEP_S):

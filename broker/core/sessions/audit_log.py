@@ -34,7 +34,7 @@ from broker.wire.running_tasks import AUDIT_NAMES, CHANGES, INBOX_KEY, decode_re
 from broker.wire.task_ends import DESCRIPTION_KEY, RESULT_KEY
 
 CANCEL_WORKFLOW: Final = "cancel workflow"
-_AUDITED_KEYS: Final = (INBOX_KEY, TAIL_KEY)
+AUDITED_KEYS: Final = (INBOX_KEY, TAIL_KEY)
 
 ADMIN_ACTIONS: Final[Mapping[type, str]] = {
     p.SetUser: "set user",
@@ -125,7 +125,7 @@ class AuditLog:
         if kind in ADMIN_ACTIONS:
             return kind not in DRY_RUN_OPERATIONS or bool(operation.ids)
         if kind is p.PutResult:
-            return operation.key.startswith(_AUDITED_KEYS) and bool(_action_name(operation))
+            return operation.key.startswith(AUDITED_KEYS) and bool(_action_name(operation))
         if kind is p.PutCached:
             if operation.purpose is None or operation.purpose.verb not in SCHEDULE_ACTIONS:
                 return False

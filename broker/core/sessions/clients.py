@@ -7,7 +7,7 @@ from broker import protocol as p
 from broker.core.cluster.clock import AwakeClock
 from broker.core.cluster.cluster import Cluster
 from broker.core.sessions.affinity import Affinity
-from broker.core.sessions.audit_log import AUDITED, AuditLog
+from broker.core.sessions.audit_log import AUDITED, AUDITED_KEYS, AuditLog
 from broker.core.sessions.combined_status import NodeReport
 from broker.core.sessions.effects import EffectExecutor
 from broker.core.sessions.expiry import SessionExpiry
@@ -31,7 +31,6 @@ from broker.core.sessions.topology_reads import TopologyReads
 from broker.errors import Code
 from broker.wire.access import Role
 from broker.wire.plans import Caller
-from broker.wire.running_tasks import INBOX_KEY
 
 
 class Clients:
@@ -114,7 +113,7 @@ class Clients:
             if (
                 kind in AUDITED
                 or (kind is p.PutCached and operation.purpose)
-                or (kind is p.PutResult and operation.key.startswith(INBOX_KEY))
+                or (kind is p.PutResult and operation.key.startswith(AUDITED_KEYS))
             ):
                 self.audit.track_operation(local, operation)
             if local.role < MINIMUM_ROLE[kind]:

@@ -1,0 +1,1 @@
+"""Canceling whole workflows, with real workers."""
