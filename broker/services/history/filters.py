@@ -80,6 +80,7 @@ class RowFilter:
         self._text = wanted.text.strip()
         self._words = frozenset(words_of(self._text))
         ids = (wanted.task_id, wanted.root_id, wanted.group_id, wanted.parent_id, wanted.leads_to)
+        self.encoded_id = next(filter(None, ids), "").encode()  #: every matching record has it
         names = (wanted.worker, wanted.key, *ids)
         has_plain_cause = mask_random_ids(wanted.cause) != wanted.cause
         self.roots = RootFilter(wanted) if wanted.root_ids else None

@@ -157,7 +157,9 @@ class Search:
         history, takes = self._history, self._sieve.matches
         if at is None:
             opened = history.rows[first - history.first : self._before - history.first]
-            rows = list(enumerate(decode_open_rows(opened), first))
+            id = self._sieve.encoded_id  # most searches are for an ID, which few rows have
+            having = {number: row for number, row in enumerate(opened, first) if id in row[3]}
+            rows = list(zip(having, decode_open_rows(having.values()), strict=True))
         else:
             marks = history.marks_of(at) if self._only_marked else None
             rows = numbered_rows(block_of(self._shard, history.ids[at]), marks)
