@@ -31,6 +31,7 @@ from celery.result import (
 import kombu_transport.require_broker  # noqa: F401
 from broker.errors import ConfigError
 from kombu_transport.app.task_types import Result, WithoutStubs
+from kombu_transport.app.workflow import AsyncWorkflow, WorkflowId
 from kombu_transport.errors import ResultsUnavailable
 from kombu_transport.outbox.capture import current_transaction
 from kombu_transport.results.awaiting import THREADS_MAX, in_thread, receive_results
@@ -43,7 +44,7 @@ from kombu_transport.runtime.async_runs import CURRENT_RUN
 from kombu_transport.runtime.tenants import in_callers_schema
 from kombu_transport.runtime.thread_state import CallerState
 
-__all__ = ["resource", "run_sync", "send", "wait"]
+__all__ = ["AsyncWorkflow", "resource", "run_sync", "send", "wait", "workflow"]
 
 POLL_S: Final = 0.5
 """Seconds between checks for a result in a backend other than RaftMQ's."""
@@ -227,6 +228,11 @@ async def wait(
     for failed in filter(has_failed, parents + members) if propagate else ():
         failed.maybe_throw()
     return _value_of(result)
+
+
+def workflow(app: Any, id: WorkflowId) -> AsyncWorkflow:
+    """Like `raftmq.workflow`, but the handle's `status()` and `cancel()` are coroutines."""
+    return AsyncWorkflow(app, id)
 
 
 def _is_ignored(result: Any) -> bool:

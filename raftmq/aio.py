@@ -1,5 +1,5 @@
 """Celery calls for asyncio. Importing this module also makes results awaitable."""
 
-from kombu_transport.aio import resource, run_sync, send, wait
+from kombu_transport.aio import AsyncWorkflow, resource, run_sync, send, wait, workflow
 
-__all__ = ["resource", "run_sync", "send", "wait"]
+__all__ = ["AsyncWorkflow", "resource", "run_sync", "send", "wait", "workflow"]

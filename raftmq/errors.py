@@ -7,6 +7,7 @@ __all__ = [
     "AccessRefused",
     "CacheUnavailable",
     "CacheUnreachable",
+    "CancellationUnconfirmed",
     "ClientClosed",
     "Code",
     "CommandInvalid",

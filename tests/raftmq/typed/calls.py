@@ -1,6 +1,6 @@
 """Correct calls, which type checkers must accept with and without celery-types."""
 
-from raftmq import run_interrupted
+from raftmq import aio, run_interrupted, workflow
 from raftmq.aio import send, wait
 from tests.raftmq.typed import tasks
 
@@ -51,3 +51,10 @@ async def use_cache(account: tasks.Savings) -> list[float]:
         tasks.Account.fee("EUR"),
         len(account.owner() + account.total.cache_key(1)),
     ]
+
+
+async def follow_workflows() -> list[int]:
+    job = workflow(tasks.app, tasks.sync.delay(1))
+    counts = [status.done for status in job.watch()] + [job.status().done, job.cancel().revoked]
+    other = aio.workflow(tasks.app, await send(tasks.sync.s(1)))
+    return counts + [status.done async for status in other.watch()] + [(await other.status()).done]

@@ -8,11 +8,15 @@ from raftmq import (
     ResumableTask,
     SingletonTask,
     UniqueTask,
+    WorkflowState,
+    WorkflowStatus,
+    aio,
     async_task,
     resumable,
     run_interrupted,
     singleton,
     unique,
+    workflow,
 )
 from raftmq.aio import run_sync, send, wait
 from tests.raftmq.typed import tasks
@@ -125,3 +129,17 @@ async def caching(account: tasks.Savings) -> None:
     tasks.Account.count("May")  # wrong
     account.rate(1)  # wrong
     await tasks.async_cache.get_or_compute("key", account.owner)  # wrong
+
+
+async def workflows() -> None:
+    job = workflow(app, group(tasks.sync.s(1)).apply_async())
+    assert_type(job.status().state, WorkflowState)
+    assert_type(next(job.watch()), WorkflowStatus)
+    async for status in aio.workflow(app, job.id).watch():
+        assert_type(status.running[0].task, str)
+        print(status.done / status.total)  # wrong
+    workflow(app, 7)  # wrong
+    workflow(app, tasks.sync.s(1))  # wrong
+    job.cancel(timeout="1")  # wrong
+    await job.status()  # wrong
+    print(aio.workflow(app, job.id).status().done)  # wrong

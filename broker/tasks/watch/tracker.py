@@ -1,0 +1,208 @@
+"""Keeps one workflow's status up to date between readings. Times are monotonic seconds.
+
+A step that succeeds only adds to `done`. Every other event is left to the next reading, so the
+rules for states and failures stay in `broker.tasks.workflow.status`.
+"""
+
+import math
+from collections.abc import Iterable
+from enum import IntEnum
+from itertools import islice
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from broker.tasks.workflow.status import LISTED_MAX, Workflow
+from broker.tasks.workflow.status_views import RunningStep, WorkflowState, WorkflowStatus
+from broker.tasks.workflow.views import UNLOCK
+from broker.wire.run_feed import FollowedRun
+from broker.wire.task_ends import EndState, sanitize_name
+
+FIRST_STATUS_S: Final = 1.0
+"""Time after which a workflow that still waits for its first reading gets a provisional status."""
+CONFIRM_S: Final = 0.4
+"""Time for which a reading may confirm that all steps have succeeded, before that is reported."""
+RECHECK_S: Final = 0.5
+RECHECK_MAX_S: Final = 10.0
+"""Shortest and longest interval between the readings of a status that can change without a run."""
+PAUSE_PER_READING: Final = 4
+"""Pause before a workflow is read again, as a multiple of the time that its last reading took."""
+MISSING_S: Final = 60.0
+LOST_S: Final = 300.0
+"""Time after which a watch fails if the state is unknown: from the start, and later.
+
+The latter outlasts the gaps of a failover.
+"""
+LINK_IDS_MAX: Final = 20
+"""Maximum number of IDs by which a workflow's runs are followed."""
+UNREAD: Final = "The workflow has not been read yet, so `done` may be too low."
+
+
+class Urgency(IntEnum):
+    """How soon a workflow must be read."""
+
+    ENDING = 0  #: it may have failed or ended
+    OUTDATED = 1
+    ROUTINE = 2  #: no change is expected
+
+
+class Due(NamedTuple):
+    """A request for a reading. The lowest one is served first."""
+
+    urgency: Urgency
+    at: float
+
+
+class Tracker:
+    """A workflow's last reading, and the events since then."""
+
+    def __init__(self, id: str, now: float) -> None:
+        self.id, self._recorded_id = id, sanitize_name(id)
+        self.link_ids = frozenset([self._recorded_id])  #: its runs have or lead to one of these
+        self.open_ids: dict[str, None] = {}  #: the steps that have yet to end
+        self.due: Due | None = Due(Urgency.OUTDATED, now)
+        self.not_before = now
+        self.gives_up_at = math.inf  #: unless a reading determines the state by then
+        self._reading: Workflow | None = None
+        self._running: list[RunningStep] = []
+        self._succeeded: set[str] = set()  #: those that the reading has not counted
+        self._stopped: set[str] = set()
+        self._during_reading: list[FollowedRun] | None = None
+        self._created_at = self._changed_at = self._began_at = now
+        self._completed_at: float | None = None
+        self._has_started = self._is_canceled = self._was_known = False
+
+    # --- readings -------------------------------------------------------------------------
+
+    def request_reading(self, urgency: Urgency, at: float) -> None:
+        due = Due(urgency, at)
+        self.due = due if self.due is None else min(self.due, due)
+
+    def begin_reading(self, now: float) -> None:
+        self.due, self._during_reading, self._began_at = None, [], now
+
+    def fail_reading(self, now: float) -> None:
+        self._during_reading, self.gives_up_at = None, math.inf
+        self.request_reading(Urgency.OUTDATED, now + RECHECK_S)
+
+    def end_reading(self, reading: Workflow, now: float, routine_s: float) -> None:
+        """Adopt a reading, which may include any of the runs that were reported during it."""
+        runs, self._during_reading = self._during_reading or (), None
+        status = reading.status
+        if self._reading is None or self._reading.status != status:
+            self._changed_at = now
+        self._reading, self._running = reading, status.running
+        self.open_ids, self._succeeded = dict.fromkeys(sorted(reading.open_ids)), set()
+        self._completed_at = None
+        self.not_before = now + min(PAUSE_PER_READING * (now - self._began_at), RECHECK_MAX_S)
+        if status.state is WorkflowState.UNKNOWN:
+            self.gives_up_at = min(
+                self.gives_up_at, now + (LOST_S if self._was_known else MISSING_S)
+            )
+        else:
+            self.gives_up_at, self._was_known = math.inf, True
+        added = sorted(reading.link_ids - self.link_ids)[: LINK_IDS_MAX - len(self.link_ids)]
+        if added:  # their runs have not been followed so far
+            self.link_ids = self.link_ids.union(added)
+            self.request_reading(Urgency.OUTDATED, now + RECHECK_S)
+        for run in runs:
+            self.add_run(run, now)
+        is_stopping = self._is_canceled or status.state is WorkflowState.CANCELED
+        if status.gaps or is_stopping or not reading.open_ids:
+            wait_s = min(max(RECHECK_S, (now - self._changed_at) / 2), RECHECK_MAX_S)
+            self.request_reading(Urgency.OUTDATED, now + wait_s)
+        self.request_reading(Urgency.ROUTINE, now + routine_s)
+
+    # --- events ---------------------------------------------------------------------------
+
+    def add_run(self, run: FollowedRun, now: float) -> None:
+        """Account for a finished run that has or leads to one of `link_ids`."""
+        if run.task == UNLOCK and run.state in (EndState.SUCCESS, EndState.RETRY):
+            return
+        if self._during_reading is not None:
+            self._during_reading.append(run)
+        reading, id = self._reading, run.task_id
+        self._has_started |= run.state in (EndState.SUCCESS, EndState.RETRY)
+        self._running = [step for step in self._running if step.task_id != id]
+        if run.state is EndState.RETRY:
+            return
+        if run.state is not EndState.SUCCESS or run.has_message:
+            self._request_unless_reading(Urgency.ENDING, now)
+        elif id in self.open_ids:
+            del self.open_ids[id]
+            self._succeeded.add(id)
+            if not self.open_ids:
+                self._complete(now)
+            elif id == self._recorded_id and not self._is_plain():
+                self._request_unless_reading(Urgency.ENDING, now)
+        elif reading is None or id not in reading.step_ids:
+            if reading is None or reading.status.total is None:
+                self._succeeded.add(id)
+            is_last = id == self._recorded_id
+            self._request_unless_reading(Urgency.ENDING if is_last else Urgency.OUTDATED, now)
+
+    def _request_unless_reading(self, urgency: Urgency, now: float) -> None:
+        self._completed_at = None
+        if self._during_reading is None:  # otherwise, the run is judged again afterward
+            self.request_reading(urgency, now)
+
+    def _complete(self, now: float) -> None:
+        if self._is_plain():
+            self._completed_at = now
+            self.request_reading(Urgency.ROUTINE, now)
+        else:
+            self._request_unless_reading(Urgency.ENDING, now)
+
+    def _is_plain(self) -> bool:
+        """Return whether all steps are known, and nothing but success has happened to them."""
+        if self._reading is None or self._during_reading is not None or self._is_canceled:
+            return False
+        status = self._reading.status
+        return (
+            status.state in (WorkflowState.QUEUED, WorkflowState.RUNNING)
+            and status.total == status.done + len(self._succeeded) + len(self.open_ids)
+            and not status.gaps
+            and (self.due is None or self.due.urgency is Urgency.ROUTINE)
+        )
+
+    def note_canceled(self, now: float) -> None:
+        if not self._is_canceled:
+            self._is_canceled, self._changed_at, self._completed_at = True, now, None
+            self.request_reading(Urgency.ENDING, now)
+
+    def note_stopped(self, task_id: str, now: float) -> None:
+        """Note that a step's message was revoked or removed, which a run may not show for long."""
+        if task_id not in self._stopped:
+            self._stopped.add(task_id)
+            self.request_reading(Urgency.ENDING, now)
+
+    def set_running(self, steps: Iterable[RunningStep]) -> None:
+        self._running = [step for step in steps if step.task_id in self.open_ids][:LISTED_MAX]
+        self._has_started |= bool(self._running)
+
+    def next_open_ids(self, count: int) -> list[str]:
+        """Return some of `open_ids`, and the following ones on the next call."""
+        ids = list(islice(self.open_ids, count))
+        for id in ids:
+            self.open_ids[id] = self.open_ids.pop(id)
+        return ids
+
+    # --- the status -----------------------------------------------------------------------
+
+    def status(self, now: float) -> WorkflowStatus | None:
+        """Return the current status, or None while the first reading is worth waiting for."""
+        if self._reading is None:
+            if now < self._created_at + FIRST_STATUS_S:
+                return None
+            state = WorkflowState.RUNNING if self._has_started else WorkflowState.UNKNOWN
+            return WorkflowStatus(id=self.id, state=state, done=len(self._succeeded), gaps=[UNREAD])
+        status = self._reading.status
+        if status.is_finished:
+            return status
+        done, state = status.done + len(self._succeeded), status.state
+        if self._completed_at is not None and now >= self._completed_at + CONFIRM_S:
+            state = WorkflowState.SUCCEEDED
+            return replace(status, state=state, done=done, is_finished=True, running=[])
+        if state is WorkflowState.QUEUED and self._has_started:
+            state = WorkflowState.RUNNING
+        return replace(status, state=state, done=done, running=self._running)
