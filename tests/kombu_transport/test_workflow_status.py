@@ -3,6 +3,7 @@
 import json
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -10,10 +11,12 @@ import pytest
 from celery import chain, chord, group
 from click.testing import CliRunner
 
+from benchmarks.redis_server import redis_is_installed, redis_server
 from broker.actions.tasks.retry_many import RunAgain
 from broker.cli import cli
 from broker.client.queues.statuses import own_queues
-from broker.tasks.workflow import step_reader
+from broker.client.session.session import Session
+from broker.tasks.workflow import queues, step_reader
 from broker.tasks.workflow.queues import QueueReader
 from broker.tasks.workflow.status import (
     IdKind,
@@ -23,6 +26,7 @@ from broker.tasks.workflow.status import (
     resolve_id,
 )
 from broker.tasks.workflow.status_views import WorkflowStatus
+from kombu_transport.app.task_state import stored_result
 from raftmq import task_state
 from tests.kombu_transport.shop import Shop
 from tests.kombu_transport.workflow_shapes import build
@@ -123,6 +127,22 @@ def test_workflow_runs_fails_and_succeeds_after_a_retry(
     assert (status.failures, status.running, status.gaps) == ([], [], [])
 
 
+def test_groups_that_lose_their_ids_are_counted(idle: Shop, shop: Shop) -> None:
+    def shapes(part: Callable[[], Any]) -> Iterator[tuple[Any, int]]:
+        def pair() -> Any:
+            return group(part(), part())
+
+        yield chord(pair(), part() | pair()), 5
+        yield chord([chord(pair(), pair()), part()], part()), 6
+        yield part() | group(part() | pair(), part()) | part(), 6
+        yield chain(*[each for _ in range(12) for each in (pair(), part())]), 36
+
+    for canvas, total in shapes(idle.part):
+        assert read_status(idle.client, canvas.apply_async().id).total == total
+    for canvas, total in shapes(shop.part):
+        assert brief(finished(shop, canvas.apply_async().id)) == ("succeeded", total, total, True)
+
+
 def test_every_id_resolves_to_its_own_steps_and_to_the_whole_workflow(
     shop: Shop, tmp_path: Path
 ) -> None:
@@ -208,12 +228,62 @@ def test_large_or_opaque_message_is_found(idle: Shop, options: dict[str, str]) -
     assert (brief(status), bool(status.gaps)) == (("queued", 0, total, False), total is None)
 
 
-def test_status_is_the_same_with_a_polling_backend_or_none(single: Cluster, tmp_path: Path) -> None:
+def test_chord_that_is_polled_for_is_running_until_its_body_ends(
+    single: Cluster, tmp_path: Path
+) -> None:
     with Shop(single, tmp_path, f"file://{tmp_path}") as other:
-        id = chord([other.part(), other.part()], other.total() | other.part()).apply_async().id
-        assert brief(finished(other, id)) == ("succeeded", 4, 4, True)
-        ignored = (other.part().set(ignore_result=True) for _ in range(3))
-        assert brief(finished(other, chain(ignored).apply_async().id)) == ("succeeded", 3, 3, True)
+        result = chord([other.part(), other.part()], other.total()).apply_async()
+        assert brief(finished(other, result.parent.id)) == ("succeeded", 2, 2, True)
+        assert brief(finished(other, result.id)) == ("succeeded", 3, 3, True)
+
+
+def test_status_needs_no_result_backend(single: Cluster, tmp_path: Path) -> None:
+    with Shop(single, tmp_path, "disabled") as other:
+        result = (other.part() | group(other.part(), other.part(how="fail"))).apply_async()
+        assert brief(finished(other, result.id)) == ("failed", 2, 3, True)
+        assert task_state(other.app, result.id).state == "FAILURE"
+
+
+@pytest.mark.skipif(not redis_is_installed(), reason="needs redis-server and the package redis")
+def test_progress_is_read_from_redis(single: Cluster, tmp_path: Path) -> None:
+    gate = tmp_path / "gate"
+    with (
+        redis_server(tmp_path / "redis", durable=False) as url,
+        Shop(single, tmp_path, url) as other,
+    ):
+        result = other.chord([other.part(gate=str(gate)), other.part()])
+        try:
+            wait_for(other, result.id, lambda status: status.done == 1 and status.running)
+            other.app.backend.store_result(result.parent[0].id, {"done": 2, "of": 5}, "PAGES")
+            status = read_status(other.client, result.id, partial(stored_result, other.app))
+            assert [(e.done, e.total, e.state) for e in status.running] == [(2, 5, "PAGES")]
+        finally:
+            gate.touch()
+        assert brief(finished(other, result.id)) == ("succeeded", 3, 3, True)
+        del result
+
+
+def test_search_with_a_gap_never_finishes_a_group(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ended = (shop.part() | shop.part()).apply_async().id
+    for _ in range(2 * queues.PAGE):
+        shop.part("deep").apply_async()
+    id = group(shop.part(), shop.part("deep")).apply_async().id
+    wait_for(shop, id, lambda status: status.done)
+    shop.disable_link_index(monkeypatch)
+    assert brief(read_status(shop.client, id)) == ("running", 1, 2, False)
+    monkeypatch.setitem(queues.SCANNED_MAX, "ready", 1)
+    status = read_status(shop.client, id)
+    assert brief(status) == ("unknown", 1, None, False) and "skipped" in status.gaps[0]
+    status = finished(shop, ended)
+    assert (brief(status), status.gaps) == (("succeeded", 2, 2, True), [])
+
+
+def test_status_takes_few_requests(idle: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    id, calls, call = idle.chord([idle.part() for _ in range(10)]).id, [], Session.call
+    monkeypatch.setattr(Session, "call", lambda *given: calls.append(given) or call(*given))
+    assert read_status(idle.client, id).total == 11 and len(calls) <= 8
 
 
 def test_task_state_and_task_show_agree_with_the_status(shop: Shop, tmp_path: Path) -> None:

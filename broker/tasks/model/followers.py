@@ -47,6 +47,8 @@ def _signature_followers(signature: Any, header_id: str, depth: int) -> Iterator
         return
     kind, options, parts, header = parse_signature(signature)
     id, group_id = sanitize_name(options.get("task_id")), sanitize_name(options.get("group_id"))
+    if kind == GROUP and parts and options.get("chord"):
+        group_id = _group_of_member(parts[0]) or group_id  # a chord's body has its header's ID
     if kind in (CHAIN, CHORD):
         awaited = header_id_of(header) if kind == CHORD else header_id
         for at, part in enumerate(_first_and_last(parts)):
@@ -62,6 +64,14 @@ def header_id_of(header: Sequence[Any]) -> str:
     first = parse_signature(next(iter(header), None))
     is_whole = first.kind == GROUP and len(header) == 1
     return sanitize_name(first.options.get("task_id" if is_whole else "group_id"))
+
+
+def _group_of_member(signature: Any) -> str:
+    """Return the group ID of a member, which is on the last task of a chain or chord."""
+    node = parse_signature(signature)
+    for _ in range(DEPTH_MAX):
+        node = parse_signature(node.parts[-1]) if node.parts else node
+    return sanitize_name(node.options.get("group_id"))
 
 
 def _first_and_last(signatures: Sequence[Any]) -> Sequence[Any]:

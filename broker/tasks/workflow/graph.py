@@ -134,10 +134,10 @@ class Graph:
         )
         self._originals = _retried_ids(traces)
         self._group_bodies = {
-            each.header_id: each.task_id
+            id: each.task_id
             for trace in traces
             for each in trace.followers
-            if each.task == GROUP and each.header_id
+            if (id := members_group_id(each))
         }
         self._edges: set[tuple[Node, Node]] = set()
         self._sized = set(sizes)
@@ -316,7 +316,6 @@ class Graph:
             node.group.is_header, node.group.next = True, node.group.next or node.next
 
     def _join(self, node: Node, id: str, index: int, trace: Trace) -> None:
-        # If a chord's body is a group, Celery gives its members the group ID of the header.
         is_read = trace.links is not None or trace.line.ended_ms
         if id in self._group_bodies and is_read and all(f.header_id != id for f in trace.followers):
             id = self._group_bodies[id]
@@ -446,6 +445,16 @@ def enclosing_body(task: TaskLine, followers: tuple[Follower, ...]) -> Follower 
         if each.group_id != each.header_id:
             groups.add(each.group_id)
     return None
+
+
+def members_group_id(follower: Follower) -> str:
+    """Return the group ID that a group's members have instead of its own, or "".
+
+    If a chord's body is or ends with a group, Celery gives its members the ID of the header.
+    """
+    if follower.task != GROUP:
+        return ""
+    return follower.header_id or (follower.group_id if follower.group_index < 0 else "")
 
 
 def ends_chain(run: TaskLine) -> bool:

@@ -142,6 +142,7 @@ class _Summary:
         if self._target is None or not self._lines:
             return self._from_result()
         done = [node for node in self._tasks if node.state in _DONE]
+        attempts = {each.line.task_id for node in self._tasks for each in node.traces}
         lines = [n.line for n in self._tasks if n.line and n.state in views.IN_PROGRESS]
         return Workflow(
             status=self._status(self._target, len(done)),
@@ -151,8 +152,7 @@ class _Summary:
             running=tuple(line for line in lines if line.state == Status.RUNNING),
             done_ids=_task_ids(done),
             open_ids=_task_ids(node for node in self._tasks if node.state in _UNFINISHED),
-            step_ids=_task_ids(self._tasks)
-            | {t.line.task_id for n in self._tasks for t in n.traces},
+            step_ids=_task_ids(self._tasks) | attempts,
         )
 
     def _kind(self, target: Node) -> IdKind:
@@ -197,15 +197,13 @@ class _Summary:
         reader, graph, steps = self._reader, self._graph, self._steps
         history_gaps = reader.history_gaps(self._lines)
         is_named = graph.names_all(steps)
-        queue_gaps = (
-            reader.queue_gaps if reader.queue_gaps and _may_lack_steps(graph, steps) else []
-        )
+        queue_gaps = reader.queue_gaps if _may_lack_steps(graph, steps) else []
         verdict = Verdict(graph, [*queue_gaps, *history_gaps], among=steps)
         is_active = not reader.is_stable or any(map(_may_run, self._tasks))
         is_active |= reader.is_polled and any(n.state == Status.NOT_SENT for n in self._tasks)
         state = self._state(verdict, target, is_active)
         failed = verdict.failures if state in (WorkflowState.FAILED, WorkflowState.CANCELED) else []
-        is_finished = not (is_active or queue_gaps) and state in _FINAL
+        is_finished = not (is_active or queue_gaps) and state is not WorkflowState.UNKNOWN
         if state is WorkflowState.UNKNOWN and not is_active and (stored := self._stored_outcome()):
             state = _state_of(stored)
             failed = [stored] if state is WorkflowState.FAILED else []
@@ -243,19 +241,7 @@ class _Summary:
             return WorkflowState.SUCCEEDED
         if verdict.state == VerdictState.ENDED_EARLY or target.state == Status.IGNORED:
             return WorkflowState.ENDED_EARLY
-        return (
-            WorkflowState.SUCCEEDED
-            if verdict.state == VerdictState.SUCCEEDED
-            else WorkflowState.UNKNOWN
-        )
-
-
-_FINAL: Final = (
-    WorkflowState.SUCCEEDED,
-    WorkflowState.FAILED,
-    WorkflowState.CANCELED,
-    WorkflowState.ENDED_EARLY,
-)
+        return WorkflowState.UNKNOWN if verdict.gaps else WorkflowState.SUCCEEDED
 
 
 def _may_run(node: Node) -> bool:

@@ -28,7 +28,7 @@ from broker.tasks.repair.retry import read_retry_notes
 from broker.tasks.repair.retry_message import retry_id
 from broker.tasks.selection import messages_by_id
 from broker.tasks.status_context import StatusContext
-from broker.tasks.workflow.graph import Graph
+from broker.tasks.workflow.graph import Graph, members_group_id
 from broker.tasks.workflow.history import (
     COMPLETIONS_PER_REQUEST,
     DETAILS_MAX,
@@ -42,7 +42,7 @@ from broker.tasks.workflow.queues import QueueReader
 from broker.tasks.workflow.stage_views import STOPPING
 from broker.tasks.workflow.steps import Layout
 from broker.tasks.workflow.traces import Trace, age_key, is_replaced, trace_of_message
-from broker.tasks.workflow.views import GROUP, UNLOCK, TaskLine
+from broker.tasks.workflow.views import UNLOCK, TaskLine
 from broker.wire.queues import PREVIEW_MAX, MessageView, removal_reason
 from broker.wire.task_ends import sanitize_name
 from broker.wire.tasks import ROOTS_MAX, TaskFilter
@@ -72,6 +72,7 @@ class StepReader:
         self._runs: dict[object, Trace] = {}
         self._messages: dict[tuple[str, int], Trace] = {}
         self._ids = {self.id: None}  #: the tasks with these IDs, or that lead to them, are read
+        self._headers: set[str] = set()  #: their members are steps, even if they are unreadable
         self._searched: dict[TaskFilter, int] = {}  #: with the time of the newest run found
         self._retried: dict[str, int] = {}  #: root ID -> time of its first retried failure
         self._checked: set[object] = set()  #: parents, and failed runs
@@ -173,10 +174,12 @@ class StepReader:
     def _add_linked(self, message: MessageView) -> None:
         """Add a message unless it only has a wanted ID as its parent, root or argument."""
         if message.task == UNLOCK:
-            self.is_polled |= self.id in self._now.with_full_body(message).body
+            is_live = trace_of_message(message, self._around).line.state not in STOPPING
+            self.is_polled |= is_live and self.id in self._now.with_full_body(message).body
             return
-        trace = self._trace(message)
-        if not self._ids.keys().isdisjoint(trace.ids) or self._ids.keys() & later_ids(trace):
+        trace, ids = self._trace(message), self._ids.keys()
+        is_named = trace.line.group_id in self._headers or not ids.isdisjoint(trace.ids)
+        if is_named or not ids.isdisjoint(later_ids(trace)):
             self._messages[message.queue, message.id] = trace
             is_first = not (trace.line.parent_id or trace.line.retries or is_republished(message))
             self._has_recent_start |= is_first and trace.line.task_id != self.id
@@ -262,8 +265,8 @@ class StepReader:
         self._follow_retries(traces)
         for trace in traces:
             line, followers = trace.line, trace.followers
-            # Celery gives the members of a group that is a chord's body the ID of its header.
-            self._want(f.header_id for f in followers if f.task == GROUP)
+            self._headers.update(f.header_id for f in followers if f.header_id)
+            self._want(map(members_group_id, followers))
             if line.parent_id in stopped and line.task_id in self._ids:
                 self._want(f.task_id for f in followers[-1:])  # a retry has left its chord
             if line.parent_id and line.parent_id not in seen:

@@ -15,6 +15,7 @@ from celery import Celery, chord
 from celery.exceptions import TaskRevokedError
 
 from broker.errors import InvalidArgument
+from broker.tasks.workflow.status import read_status
 from broker.wire.running_tasks import hung_runs
 from broker.wire.task_ends import PROGRESS_KEY
 from raftmq import Client, TaskFilter, erase_runs, task_state
@@ -234,6 +235,18 @@ def test_moved_call_does_not_resume_other_call_with_same_id(job):
     (message,) = job.client.browse("elsewhere").messages
     job.client.move_messages("elsewhere", [message.id], "", "shared")
     assert job.finish() == [0, 1, 2, 0, 1, 2]
+
+
+def test_workflow_status_has_progress_of_running_task(job):
+    job.send({2: "wait"})
+    job.wait_at(2)
+
+    def progress():
+        return [(each.done, each.total) for each in read_status(job.client, job.id).running]
+
+    soon(lambda: progress() == [(2, 4)], "the checkpoint")
+    job.proceed(2)
+    job.finish()
 
 
 def test_crashes_with_progress_do_not_reach_crash_limit(job):
