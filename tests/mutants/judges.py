@@ -76,6 +76,7 @@ QUESTIONS = Judge(
         "tests/broker/services/queues/test_browsing.py",
         "tests/broker/services/queues/test_task_lookup.py",
         "tests/broker/services/queues/test_task_keys.py",
+        "tests/broker/services/queues/test_linked.py",
     ),
     seeds=1,
 )

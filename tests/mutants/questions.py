@@ -3,6 +3,8 @@
 import pytest
 
 from broker.core.sessions.queries import QueryDispatcher
+from broker.services.queues.link_index import LinkIndex
+from broker.services.queues.linked import LinkSearch
 from broker.services.queues.message_routes import MessagePlanner
 from broker.services.queues.state_view import QueueStateView
 from broker.services.queues.task_keys import TaskKeyLog
@@ -106,4 +108,28 @@ def index_keeps_finished_tasks(patch: pytest.MonkeyPatch) -> None:
 @mutant(QUESTIONS)
 def inherited_task_is_not_found(patch: pytest.MonkeyPatch) -> None:
     """With many queues, a marked task is sought only in the queue that was deleted."""
-    edit(patch, QueueStateView, "find", "set(published_to(id))", "{*published_to(id)} & {*queues}")
+    edit(patch, QueueStateView, "locate", "set(queues)", "places & {*queues}")
+
+
+@mutant(QUESTIONS)
+def linked_task_of_other_virtual_host_is_found(patch: pytest.MonkeyPatch) -> None:
+    """A search by workflow returns the messages of every virtual host."""
+    edit(patch, LinkSearch, "_read", " and record.vhost == question.vhost", "")
+
+
+@mutant(QUESTIONS)
+def link_index_keeps_finished_tasks(patch: pytest.MonkeyPatch) -> None:
+    """A block of the link index keeps all its entries while one of its tasks waits."""
+    edit(patch, LinkIndex, "prune", "count > block.count // 2", "True")
+
+
+@mutant(QUESTIONS)
+def link_index_reads_fresh_tasks(patch: pytest.MonkeyPatch) -> None:
+    """The leader indexes tasks that a worker is about to finish."""
+    edit(patch, LinkSearch, "run_maintenance", "led.ends.append", "led.ends.appendleft")
+
+
+@mutant(QUESTIONS)
+def link_index_keeps_scarce_memory(patch: pytest.MonkeyPatch) -> None:
+    """The link index makes a node reject messages that it would have had memory for."""
+    edit(patch, LinkSearch, "tick", "self._has_memory(DROP_RESERVES)", "True")

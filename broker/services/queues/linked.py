@@ -17,14 +17,14 @@ from broker.services.queues.link_index import STEP, STEP_BYTES, LinkIndex, link_
 from broker.services.queues.machine import QueueMachine
 from broker.wire import linked as wire
 from broker.wire import plans
-from broker.wire.commands import Enqueue, decode, last_id
+from broker.wire.commands import OFFSET_BITS, Enqueue, decode, last_id
 from broker.wire.features import Release
 from broker.wire.pressure import MEMORY
 from broker.wire.queues import DEATHS, Ending, MessageState, Seen, removal_reason
 from broker.wire.task_ends import NAME_MAX
 
-BACKLOG_MIN: Final = 1024
-"""Number of unindexed messages in a shard that are left for a search to index."""
+BACKLOG_MIN: Final = 16_384
+"""Number of unindexed messages that a node leaves for a search to index, which takes it 0.1 s."""
 AGE_S: Final = 3
 """Approximate age at which a message is indexed without a search. Most are gone by then."""
 FAR_BEHIND: Final = 50_000
@@ -110,11 +110,11 @@ class LinkSearch:
                 led.index = LinkIndex(led.shard)
         elif self._is_behind and self._led:
             backlogs = {number: led.backlog for number, led in self._led.items()}
-            led = self._led[number := max(backlogs, key=backlogs.__getitem__)]
-            self._is_behind = backlogs[number] > BACKLOG_MIN
+            total = sum(backlogs.values())
+            self._is_behind = total > BACKLOG_MIN
             if self._is_behind:
-                is_far = sum(backlogs.values()) >= FAR_BEHIND
-                led.index.extend(led.ends[0], STEP if is_far else STEP // 4)
+                led = self._led[max(backlogs, key=backlogs.__getitem__)]
+                led.index.extend(led.ends[0], STEP if total >= FAR_BEHIND else STEP // 4)
                 self._cluster.need_ticks()
 
     def _has_memory(self, reserves: float) -> bool:
@@ -160,11 +160,14 @@ class LinkSearch:
         found: list[wire.LinkedMessage] = []
         view, queue_by_id = shard.machine[QueueMachine].view, self._cluster.topology.queue_by_id
         size, read_max, id = 0, shard.bytes_read + STEP_BYTES, 0
+        entry = published_ms = 0
         for id in ids:
             if (data := shard.read_encoded_command(id, cache=False)) is None:
                 continue
             message = decode(data)
             assert isinstance(message, Enqueue), (shard.number, id)
+            if id >> OFFSET_BITS != entry:  # the members of a group share a few log entries
+                entry, published_ms = id >> OFFSET_BITS, shard.machine.time_of(id)
             if not (places := view.locate(id, message.queues)):
                 for each in self._removed(shard, question.vhost, id, message):
                     found.append(each)
@@ -172,7 +175,7 @@ class LinkSearch:
             for queue, seen in places:
                 record = queue_by_id(queue)
                 if record is not None and record.vhost == question.vhost:
-                    found.append(_describe(record.name, seen, message, shard.machine.time_of(id)))
+                    found.append(_describe(record.name, seen, message, published_ms))
                     size += len(found[-1].payload)
             if size >= question.bytes_max or shard.bytes_read >= read_max:
                 break
