@@ -151,5 +151,5 @@ def _detach(signature: Any) -> None:
         if not parts:
             headers = msgspec.convert(options.get("headers"), dict[str, Any] | None) or {}
             ids = [options.get(name) for name in _PART_IDS]
-            led_to = _ids_of(options.get("task_id"), options.get("group_id"), options)
+            led_to = [ids[1], *_ids_of(None, ids[0], options)]
             signature["options"]["headers"] = {**headers, REPAIRS_PART: ids, LEADS_TO: led_to}

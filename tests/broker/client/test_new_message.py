@@ -44,9 +44,10 @@ def test_rerun_drops_fields_specific_to_original_message() -> None:
         "timelimit": [5, None],
         "x-key": "ann",
         "raftmq_repairs_part": [HEADERS["group"], "old"],
+        "raftmq_leads_to": ["new", "old", "g", "s"],
     }
     assert new.body.startswith(b'[[0.10, 123456789012345678901234567890],{"a": 1e2},')
-    part = {"raftmq_repairs_part": ["g", "s"]}
+    part = {"raftmq_repairs_part": ["g", "s"], "raftmq_leads_to": ["s", "g"]}
     chain = [{"task": "ship", "options": {"task_id": "s", "headers": part}}]
     assert json.loads(new.body)[2] == {**links, "chain": chain, "chord": None}
 

@@ -46,7 +46,11 @@ def test_rerun_is_detached_from_chord_even_if_body_contains_surrogate() -> None:
     old = body({"task": "sum"}, {"chord": {"task": "sum"}, "group_id": "g", "queue": "q"})
     content = Content({"content_type": "application/json"}, {"id": "a"}, json.dumps(old).encode())
     assert json.loads(build_retry_message(content, "b").body) == body(
-        None, {"queue": "q", "headers": {"raftmq_repairs_part": ["g", None]}}
+        None,
+        {
+            "queue": "q",
+            "headers": {"raftmq_repairs_part": ["g", None], "raftmq_leads_to": [None, "g"]},
+        },
     )
 
 
