@@ -99,6 +99,8 @@ class ActionDefinition(msgspec.Struct, kw_only=True):
     unrecorded: ClassVar[tuple[str, ...]] = ()  #: request fields that the audit record omits
     masked: ClassVar[tuple[str, ...]] = ()  #: request fields that are recorded without their value
     counted: ClassVar[tuple[str, ...]] = ()  #: result fields that the audit log sums
+    #: result fields that list objects, whose IDs are added to the audit record
+    identified: ClassVar[tuple[str, ...]] = ()
     #: applications do this routinely, so it is left out of the audit log
     is_routine: ClassVar[bool] = False
 
@@ -184,6 +186,10 @@ class ReadAction(Action):
     def warning(self, client: Client, answer: Any) -> str:
         """Return why the result is incomplete, to print on standard error even after JSON."""
         return ""
+
+    def is_incomplete(self, answer: Any) -> bool:
+        """Return whether the result reports a gap, so that the command exits with 1."""
+        return False
 
     def rows(self, answer: Any) -> Iterable[object] | None:
         """Return the rows to print for `-o jsonl`, or None for the default.

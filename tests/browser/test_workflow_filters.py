@@ -21,5 +21,5 @@ def test_workflows_are_filtered_by_name_state_and_period(open_page: Open, shop: 
     page.get_by_label("Name").fill("fetch")
     with page.expect_response(lambda r: all(e in r.url for e in ("=fetch", "=failed", "since=1h"))):
         page.get_by_role("button", name="Hour").click()
-    page.get_by_role("link", name="fetch").wait_for()
+    page.get_by_role("link", name="part").wait_for()
     assert page.locator("main tbody a:visible").count() == 1

@@ -1,6 +1,6 @@
 """The action that lists open and failed workflows."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Annotated, Final
 
 from msgspec import Meta
@@ -13,7 +13,7 @@ from broker.actions.times import check_time, resolve_time_ms
 from broker.errors import ConfigError
 from broker.system.clock import now_ms
 from broker.tables import Columns, format_item_table, with_short_names
-from broker.tasks.workflow_list.views import OpenWorkflows, Workflow
+from broker.tasks.workflow_list.views import FailedWorkflow, OpenWorkflows, Workflow
 from broker.text.formatting import age_text, excerpt, printable, timestamp_text
 from broker.wire.access import Role
 lazy from broker.client import Client
@@ -32,13 +32,14 @@ class ListWorkflows(ReadAction):
 
     A chord is open until its body is sent or it fails, a chain until its last step is sent, and a
     group until its tasks have finished. A failed workflow is listed until its failed steps have
-    been retried successfully. `raftmq task show ID` displays the stages.
+    been retried successfully, and a canceled one is not listed. A workflow is named after its last
+    task. `raftmq task show ID` displays the stages.
 
-    --name matches a workflow's name or its failed step. --since applies to the start of an open
-    workflow, and to the failure of a failed one.
+    --name matches a workflow's name, and also the first task and the failed step of a failed one.
+    --since applies to the start of an open workflow, and to the failure of a failed one.
 
     Only RaftMQ's result backend reveals a chord that has no queued or running part. A count
-    followed by `+` is a lower bound.
+    followed by `+` is a lower bound. Exits with 1 if the search had to skip something.
     """
 
     command = "task workflows"
@@ -84,6 +85,9 @@ class ListWorkflows(ReadAction):
             gaps=list(dict.fromkeys(found.gaps + gaps)),
         )
 
+    def is_incomplete(self, answer: OpenWorkflows) -> bool:
+        return bool(answer.gaps)
+
     def rows(self, answer: OpenWorkflows) -> Iterable[Workflow]:
         return answer.workflows
 
@@ -92,9 +96,10 @@ class ListWorkflows(ReadAction):
             return age_text(max(0, answer.now_ms - ms) / 1000) if (ms := each.started_ms) else None
 
         columns: Columns = {
-            "ID": lambda each: each.id,
+            "ID": lambda each: each.workflow_id,
             "KIND": lambda each: each.kind,
             "TASK": lambda each: each.name or None,
+            **_subject_columns(answer.workflows),
             "AGE": age,
             "FINISHED": lambda each: f"{each.finished:,} of {each.size:,}{_bound(each.is_exact)}",
             "FAILED": lambda each: f"{each.failed:,}{_bound(each.is_failed_exact)}",
@@ -105,8 +110,9 @@ class ListWorkflows(ReadAction):
             lines = [format_item_table(answer.workflows, columns, kept=len(columns))]
         if answer.failed:
             columns = {
-                "ID": lambda each: each.id,
+                "ID": lambda each: each.workflow_id,
                 "TASK": lambda each: each.name,
+                **_subject_columns(answer.failed),
                 "FAILED AT": lambda each: timestamp_text(each.step.ended_ms),
                 "STEP": lambda each: with_short_names(each.step.text, [each.step.task]),
             }
@@ -116,6 +122,15 @@ class ListWorkflows(ReadAction):
         if answer.has_more or answer.has_more_failed:
             lines.append(f"There may be more (--limit lists up to {LISTED_MAX}).")
         return "\n".join(lines + [f"Incomplete: {printable(gap)}" for gap in answer.gaps])
+
+
+def _subject_columns(rows: Sequence[Workflow | FailedWorkflow]) -> Columns:
+    """Return the columns that tell the runs of a pipeline apart, unless they would be empty."""
+    columns: Columns = {
+        "TENANT": lambda each: each.key or None,
+        "IDENTIFIERS": lambda each: " ".join(each.identifiers) or None,
+    }
+    return {header: cell for header, cell in columns.items() if any(map(cell, rows))}
 
 
 def _bound(is_exact: bool) -> str:

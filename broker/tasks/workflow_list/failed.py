@@ -1,16 +1,17 @@
 """Finds the workflows that have most recently failed and have not been repaired."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import cache
 from itertools import islice
 from typing import Final
 
 from broker.client import Client
 from broker.client.session.checks import chunked
-from broker.tasks.workflow.graph import enclosing_body
-from broker.tasks.workflow.history import HistoryReader, SearchBudget
+from broker.tasks.workflow.history import HistoryReader, SearchBudget, read_failure
 from broker.tasks.workflow.traces import Trace
 from broker.tasks.workflow.verdict import ACCIDENTS
 from broker.tasks.workflow.views import GROUP, TaskLine
+from broker.tasks.workflow_list.identity import identify
 from broker.tasks.workflow_list.outcomes import WorkflowOutcomes
 from broker.tasks.workflow_list.views import FailedStep, FailedWorkflow
 from broker.wire.base import convert_struct
@@ -39,13 +40,20 @@ def find_failed_workflows(
     if len(removed) == REMOVED_MAX:
         limits.note_gap(f"Only the newest {REMOVED_MAX} removed tasks were searched for workflows.")
     known = {each.line.task_id: each for each in reversed(traces)}
-    rows = (_view(step, known, past) for step in _failed_steps(client, traces, limits))
-    named = (
-        e
-        for e in rows
-        if not name or any(matches_task_name(n, name) for n in (e.name, e.step.task))
-    )
-    found = list(islice(named, limit))
+
+    @cache
+    def run_of(id: str) -> Trace | None:
+        if id in known or limits.is_exhausted():
+            return known.get(id)
+        return next(iter(past.runs(TaskFilter(task_id=id), 1).traces), None)
+
+    def has_name(row: FailedWorkflow) -> bool:
+        root = run_of(row.id)
+        names = row.name, row.step.task, root.line.task if root else row.name
+        return any(matches_task_name(each, name) for each in names)
+
+    rows = (_view(client, step, run_of, past) for step in _failed_steps(client, traces, limits))
+    found = list(islice(filter(has_name, rows) if name else rows, limit))
     if past.is_kept and not failures.is_complete and len(found) < limit:
         count = len(failures.traces)
         limits.note_gap(f"Only the newest {count:,} failed runs were searched for workflows.")
@@ -90,15 +98,22 @@ def _is_step(trace: Trace) -> bool:
     return bool(line.group_id or trace.followers or has_sender or is_body)
 
 
-def _view(step: TaskLine, known: dict[str, Trace], past: HistoryReader) -> FailedWorkflow:
-    root = known.get(step.root_id)
-    if root is None and not past.limits.is_exhausted():
-        root = next(iter(past.runs(TaskFilter(task_id=step.root_id), 1).traces), None)
-    name = step.task if root is None else _name(root)
-    return FailedWorkflow(step.root_id, name, convert_struct(FailedStep, step))
-
-
-def _name(root: Trace) -> str:
-    """Each part of a chord may be a root, so a chord is named after its body, as while open."""
-    body = enclosing_body(root.line, root.followers)
-    return body.task if body and body.task not in ("", GROUP) else root.line.task
+def _view(
+    client: Client, step: TaskLine, run_of: Callable[[str], Trace | None], past: HistoryReader
+) -> FailedWorkflow:
+    run = run_of(step.task_id) or Trace(step)
+    # Only the message has the tasks of a group that ends the workflow.
+    ends_in_group = run.is_kept and run.followers and run.followers[-1].task == GROUP
+    if ends_in_group and (failure := read_failure(client, run.line)):
+        run = run._replace(links=failure.embed)
+    found = identify(past, [run])
+    if found.is_single and step.root_id != step.task_id and (root := run_of(step.root_id)):
+        found = identify(past, [root])
+    return FailedWorkflow(
+        id=step.root_id,
+        name=found.name,
+        step=convert_struct(FailedStep, step),
+        workflow_id=found.id,
+        key=found.key,
+        identifiers=found.identifiers,
+    )

@@ -9,13 +9,14 @@ is then checked with the same code that builds its timeline.
 
 import heapq
 import time
-from collections import Counter
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from broker.client import Client
+from broker.tasks.cancellations import canceled_among
 from broker.tasks.model.chord_keys import CHORD_KEY
 from broker.tasks.model.status import Status
 from broker.tasks.workflow import views
@@ -26,6 +27,7 @@ from broker.tasks.workflow.summaries import state_text
 from broker.tasks.workflow.traces import current_traces
 from broker.tasks.workflow.views import GROUP, GroupStory
 from broker.tasks.workflow_list import views as kinds
+from broker.tasks.workflow_list.identity import SAMPLE_MAX, identify
 from broker.tasks.workflow_list.queue_scan import QueueScan
 from broker.tasks.workflow_list.views import OpenWorkflows, Workflow
 from broker.wire.queues import MessageView
@@ -58,7 +60,7 @@ class WorkflowFinder:
 
     def find(self, limit: int, name: str, since_ms: int) -> OpenWorkflows:
         """Return up to `limit` workflows, preferring those whose tasks were sent earliest."""
-        found: list[Workflow] = []
+        found: dict[str, Workflow] = {}
         checked: set[str] = set()
         has_more = False
         for candidate in heapq.merge(self._queued(), *self._stored()):
@@ -75,11 +77,41 @@ class WorkflowFinder:
                 workflow = None if is_part else self._chain(message)
             else:
                 workflow = self._group(candidate.id)
-            if workflow is not None and (workflow.started_ms or 0) >= since_ms:
-                found += [workflow] * (not name or matches_task_name(workflow.name, name))
-        found.sort(key=lambda each: each.started_ms or 0)
+            workflow = workflow and self._identified(workflow, candidate)
+            if workflow is None or (workflow.started_ms or 0) < since_ms:
+                continue
+            if not name or matches_task_name(workflow.name, name):
+                # Of several open stages, as in nested chords, the largest represents the workflow.
+                other = found.get(workflow.workflow_id, workflow)
+                found[workflow.workflow_id] = max(other, workflow, key=lambda each: each.size)
         return OpenWorkflows(
-            workflows=found, has_more=has_more, now_ms=self._now_ms, gaps=self._limits.gaps
+            workflows=sorted(found.values(), key=lambda each: each.started_ms or 0),
+            has_more=has_more,
+            now_ms=self._now_ms,
+            gaps=self._limits.gaps,
+        )
+
+    def _identified(self, stage: Workflow, candidate: _Candidate) -> Workflow | None:
+        """Add the description of a stage's whole workflow, or return None if that is canceled."""
+        if candidate.is_chain:
+            messages = [self._scan.chains[stage.id].message]
+        else:
+            messages = [e for e in self._scan.groups.get(stage.id, ()) if e.task != views.UNLOCK]
+        known = list(map(self._scan.trace, messages[:SAMPLE_MAX]))
+        known = known or self._past.runs(TaskFilter(leads_to=stage.id), 1).traces
+        shared_ids = set.intersection(*(each.ids for each in known)) if known else {stage.id}
+        if canceled_among(self._client, shared_ids):
+            return None
+        if not known:
+            return stage
+        found = identify(self._past, known)
+        return replace(
+            stage,
+            workflow_id=found.id,
+            name=found.name,
+            key=found.key,
+            identifiers=found.identifiers,
+            started_ms=min(filter(None, (stage.started_ms, found.started_ms)), default=None),
         )
 
     def _is_out_of_time(self) -> bool:
@@ -136,13 +168,12 @@ class WorkflowFinder:
             return None
         parts, states = group.parts.tasks, group.parts.states
         is_chord = group.body is not None or group.counted is not None
-        name = "" if group.body is None or group.body.task == GROUP else group.body.task
-        names = Counter(each.task for each in parts if each.task).most_common(1)
         state = next((each.state for each in parts), Status.UNKNOWN)
         return Workflow(
             id=id,
             kind=kinds.CHORD if is_chord else kinds.GROUP,
-            name=name or (names[0][0] if names else ""),
+            name="" if group.body is None or group.body.task == GROUP else group.body.task,
+            workflow_id=id,
             started_ms=min((each.sent_ms for each in parts if each.sent_ms), default=None),
             finished=group.ended,
             failed=sum(states.get(each, 0) for each in views.UNSUCCESSFUL),
@@ -169,7 +200,7 @@ class WorkflowFinder:
         return Workflow(
             id=line.task_id,
             kind=kinds.CHAIN,
-            name=layout.stages[-1].tasks[-1].task,
+            name="",
             started_ms=min(each.sent_ms or message.published_ms for each in (line, *runs)),
             finished=len(done),
             failed=0,

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from broker.client import Client
 from broker.client.session.checks import chunked
+from broker.tasks.cancellations import canceled_among
 from broker.tasks.model.status import Status
 from broker.tasks.workflow import stage_views as views
 from broker.tasks.workflow.graph import Graph, Node
@@ -84,8 +85,13 @@ class WorkflowOutcomes:
     def _judge(self, workflows: dict[str, list[Trace]]) -> None:
         """Record the verdicts of workflows, and revise those whose causes have been completed."""
         completed: set[str] = set()
+        ids = (id for runs in workflows.values() for run in runs for id in run.ids)
+        # Without its successes, a workflow may seem to have ended before its cancellation.
+        canceled = dict.fromkeys(canceled_among(self._client, ids), 0)
         while workflows:
-            causes = {id: self._record(id, runs, completed) for id, runs in workflows.items()}
+            causes = {
+                id: self._record(id, runs, completed, canceled) for id, runs in workflows.items()
+            }
             steps, seen = chain(*causes.values()), chain(*workflows.values())
             completed |= (more := completed_ids(self._client, steps, seen) - completed)
             workflows = {
@@ -94,13 +100,16 @@ class WorkflowOutcomes:
                 if any(node.line and node.line.task_id in more for node in nodes)
             }
 
-    def _record(self, id: str, runs: list[Trace], completed: set[str]) -> list[Node]:
+    def _record(
+        self, id: str, runs: list[Trace], completed: set[str], canceled: dict[str, int]
+    ) -> list[Node]:
         self.failed.pop(id, None)
         self.canceled.discard(id)
         if time.monotonic() >= self._deadline:
             self.unchecked.add(id)
             return []
-        if (run := evident_failure(runs)) and run.line.task_id not in completed:
+        run = evident_failure(runs)
+        if run and run.line.task_id not in completed and run.ids.isdisjoint(canceled):
             self.failed[id] = run.line
             return [Node(run.line.task_id, line=run.line, traces=[run])]
         # Only the message of a failed task shows whether its failed child is an errback.
@@ -110,6 +119,7 @@ class WorkflowOutcomes:
             if runs[at].is_kept and (failure := read_failure(self._client, runs[at].line)):
                 runs[at] = runs[at]._replace(links=failure.embed)
         with closing(Graph(runs, {}, completed=completed)) as graph:
+            graph.cancel(canceled)
             verdict = Verdict(graph)
             if line := verdict.failed_run:
                 self.failed[id] = line
@@ -138,6 +148,8 @@ class WorkflowOutcomes:
 
 def _is_canceled(verdict: Verdict, id: str) -> bool:
     """A job has finished if its last step raises an expected error, but not if it was merged."""
+    if verdict.state == VerdictState.CANCELED:
+        return True
     if verdict.state == VerdictState.STOPPED:
         return any(node.state != Status.EXPECTED or node.next for node in verdict.causes)
     return any(node.id == id and node.state == Status.MERGED for node in verdict.steps)

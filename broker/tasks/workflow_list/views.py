@@ -13,12 +13,12 @@ CHAIN: Final = "chain"
 
 class Workflow(msgspec.Struct, frozen=True, kw_only=True):
     """A chord whose body has not been sent, a group with unfinished tasks, or a chain with unsent
-    steps.
+    steps. `id`, `kind` and the counts describe the workflow's current stage.
     """
 
     id: str  #: opens the timeline: the group's ID, or the task ID of a chain's current step
     kind: str  #: chord, group or chain
-    name: str  #: a chord's body, a group's most frequent task, or a chain's last task; may be ""
+    name: str  #: the workflow's last task, or the most frequent one of its last group; may be ""
     started_ms: int | None  #: when the oldest task that was found was sent
     finished: int  #: number of finished parts or steps, including the failed ones
     failed: int  #: number of parts that failed or were lost, revoked or rejected
@@ -27,6 +27,10 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True):
     is_failed_exact: bool = True  #: false if the outcome of some finished parts is unknown
     state: Status  #: state of the task that most needs attention, as in `TaskLine.state`
     waits_for: str  #: human-readable explanation
+    workflow_id: str = ""  #: the ID that `delay()` has returned for the whole workflow
+    key: str = ""  #: its tenant: the fairness key from the `x-key` header
+    identifiers: tuple[str, ...] = ()
+    """Up to four UUIDs and short integers that its first steps have as arguments."""
 
 
 class FailedStep(msgspec.Struct, frozen=True):
@@ -48,11 +52,12 @@ class FailedWorkflow(msgspec.Struct, frozen=True):
     """A workflow that has stopped at one or more steps."""
 
     id: str  #: the ID of its first task
-    name: str
-    """The name of that task or, if it is a part of a chord, of the chord's body. If the first task
-    was not found, the name of the failed step.
-    """
+    name: str  #: as while it was open; a single task is listed as a step of the task that sent it
     step: FailedStep  #: the latest of its failed steps
+    workflow_id: str = ""  #: the ID that `delay()` has returned for the whole workflow
+    key: str = ""  #: its tenant: the fairness key from the `x-key` header
+    identifiers: tuple[str, ...] = ()
+    """Up to four UUIDs and short integers that its first steps have as arguments."""
 
 
 class OpenWorkflows(msgspec.Struct, frozen=True, kw_only=True):
