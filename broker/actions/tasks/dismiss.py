@@ -11,6 +11,7 @@ from broker.actions.action import Action, Plan, Report
 from broker.actions.fields import ONLY_HTTP, InCommand
 from broker.actions.messages_as_text import not_found_text
 from broker.actions.shell_words import command_line
+from broker.actions.task_ids import intended_ids, without_blanks
 from broker.actions.tasks.retry_as_text import awaiting_worker_lines
 from broker.actions.tasks.revoke import link_lines
 from broker.errors import ConfigError, PreconditionFailed
@@ -20,12 +21,14 @@ from broker.wire import queues as wire
 from broker.wire.access import Role
 from broker.wire.queues import LOST_OUTCOME, LOST_TASKS
 from broker.wire.tasks import TaskFilter, matches_task_name
+lazy from broker.actions.tasks.open_workflows import behind_ids
 lazy from broker.client import Client
 lazy from broker.client.queues.statuses import own_queues
 lazy from broker.client.session.checks import chunked
 lazy from broker.tasks.repair.kept import queues_of_unkept
 lazy from broker.tasks.repair.waiting_links import WaitingLinks
 lazy from broker.tasks.selection import Selection, messages_in
+lazy from broker.tasks.workflow.status import find_open_ids
 
 NAMES_SHOWN: Final = 5
 _SUCCESSORS: Final = "steps that will never run"
@@ -37,6 +40,12 @@ class _LostTask(NamedTuple):
     task: str
 
 
+class _Chosen(NamedTuple):
+    task_ids: tuple[str, ...]
+    workflow_ids: list[str]  #: the given IDs that stand for some of those tasks
+    warnings: list[str]
+
+
 class DismissedView(msgspec.Struct, frozen=True, kw_only=True):
     """The result of dismissing tasks."""
 
@@ -45,21 +54,24 @@ class DismissedView(msgspec.Struct, frozen=True, kw_only=True):
     dry_run: bool
     successors: dict[str, int]  #: how many steps of each name will not run
     unknown: int  #: tasks whose successors could not be read
-    not_found: list[str]  #: IDs that have no message
-    incomplete: bool  #: `in_flight` is not 0, or `not_found` or `awaiting_worker` is not empty
+    not_found: list[str]  #: IDs that have no message, and that no message leads to
+    incomplete: bool  #: `in_flight` is not 0, or one of the lists is not empty
     lost: dict[str, int] = {}  #: the part of `removed` that was kept in `celery.lost`, by task name
     through: str = ""  #: with `lost`, pass this after a dry run to dismiss no additional tasks
     awaiting_worker: list[str] = []  #: queues with lost tasks that a worker has yet to keep
+    warnings: list[str] = []  #: what may have been left undone, and why
 
 
 class DismissTasks(Action):
     """Remove lost tasks that need no retry, or waiting tasks that have already finished.
 
-    Select tasks by ID, as after restoring a backup, or those in celery.lost with --lost.
+    Select tasks by ID, as after restoring a backup, or those in celery.lost with --lost. The ID
+    that `delay()` has returned for a chain, group or chord selects its waiting steps.
 
     Unlike with a revocation, no errback runs, no stored result changes, and the history records
     nothing. The steps that follow these tasks never run. Their dead letters and the calls that were
-    merged into them go too. A task that a worker has received cannot be dismissed.
+    merged into them go too. A task that a worker has received cannot be dismissed. Exits with 1
+    if a task is left, or if an ID has none.
     """
 
     command = "task dismiss"
@@ -99,6 +111,7 @@ class DismissTasks(Action):
     dry_run: Annotated[bool, ONLY_HTTP] = False
 
     def __post_init__(self) -> None:
+        self.task_ids = without_blanks(self.task_ids)
         if not (self.task_ids or self.lost):
             raise ConfigError("specify task IDs, or select the lost tasks with --lost")
         if (self.task or self.through) and not self.lost:
@@ -107,7 +120,7 @@ class DismissTasks(Action):
             raise ConfigError("task is blank: specify a value or omit it")
 
     def plan(self, client: Client) -> Plan:
-        seen = self._preview(client)
+        seen = self._preview(client, self._select(client))
         shown = msgspec.structs.asdict(seen)
         if self.lost and not seen.removed:
             text = f"nothing to dismiss: no task in {LOST_TASKS} matches"
@@ -120,10 +133,23 @@ class DismissTasks(Action):
             return Plan(text, shown, cautions=_consequences(seen))
         if not seen.removed:
             text = "nothing to dismiss: these tasks have no waiting messages"
-            notes = _in_flight_lines(seen)
+            notes = (*_in_flight_lines(seen), *seen.warnings)
             return Plan(text, shown, is_noop=True, notes=notes, is_incomplete=seen.incomplete)
         text = f"dismiss {count_text(seen.removed, 'waiting message')}"
         return Plan(text, shown, cautions=_consequences(seen))
+
+    def _select(self, client: Client) -> _Chosen:
+        """Trim the IDs, and replace those of workflows with the IDs of their steps."""
+        self.task_ids = intended_ids(client, self.task_ids)
+        traced = {} if self.lost else client.trace_tasks(self.task_ids)
+        opened = behind_ids(client, [id for id, found in traced.items() if not found])
+        steps = {
+            id: [step.task_id for step in (*each.waiting, *each.running)]
+            for id, each in opened.found.items()
+        }
+        ids = dict.fromkeys(step for id in self.task_ids for step in steps.get(id) or (id,))
+        warnings = opened.warnings("to dismiss all steps, pass the ID that `delay()` has returned")
+        return _Chosen(tuple(ids), list(opened.found), warnings)
 
     def _lost_messages(self, client: Client) -> list[_LostTask]:
         ids: tuple[int, ...] = ()
@@ -167,13 +193,13 @@ class DismissTasks(Action):
             awaiting_worker=sorted({each.origin for each in unkept}),
         )
 
-    def _preview(self, client: Client) -> DismissedView:
+    def _preview(self, client: Client, chosen: _Chosen) -> DismissedView:
         _, lost = self._find_lost(client)
         if self.lost:
             return lost
         if not self.force:
-            _check_finalized(client, self.task_ids)
-        links = WaitingLinks(client, self.task_ids)
+            _check_finalized(client, chosen.task_ids)
+        links = WaitingLinks(client, chosen.task_ids)
         if not self.force and (chords := links.partly_selected_chords()):
             group, body = next(iter(chords.items()))
             others = f" and {count_text(len(chords) - 1, 'other chord')}" if len(chords) > 1 else ""
@@ -183,7 +209,7 @@ class DismissTasks(Action):
                 f"never the body. Select them too (`{command_line('task show', group)}` lists "
                 "them), or confirm this with --force"
             )
-        traced = client.trace_tasks(self.task_ids)
+        traced = client.trace_tasks(chosen.task_ids)
         states = {(each.queue, each.id): each.state for found in traced.values() for each in found}
         in_flight = sum(state in ("checked_out", "departing") for state in states.values())
         missing = [id for id, found in traced.items() if not found]
@@ -194,27 +220,39 @@ class DismissTasks(Action):
             successors=links.successors(),
             unknown=links.unknown,
             not_found=missing,
-            incomplete=bool(in_flight or missing),
+            incomplete=bool(in_flight or missing or chosen.warnings),
             lost=lost.lost,
             through=lost.through,
+            warnings=chosen.warnings,
         )
 
     def act(self, client: Client) -> DismissedView:
+        chosen = self._select(client)
         if self.lost and not self.dry_run:
             ids, seen = self._find_lost(client)
             removed = client.remove_messages(LOST_TASKS, ids) if ids else 0
             return msgspec.structs.replace(seen, removed=removed, dry_run=False)
-        seen = self._preview(client)
+        seen = self._preview(client, chosen)
         if self.dry_run:
             return seen
         removed = sum(
             client.call(partial(wire.DismissTasks, keys=keys), None)
-            for keys in chunked(map(wire.task_key, self.task_ids), wire.REVOKED_MAX)
+            for keys in chunked(map(wire.task_key, chosen.task_ids), wire.REVOKED_MAX)
         )
-        in_flight = sum(map(len, client.find_tasks(self.task_ids).values()))
-        incomplete = bool(in_flight or seen.not_found)
+        in_flight = sum(map(len, client.find_tasks(chosen.task_ids).values()))
+        warnings = list(seen.warnings)
+        # A step may have finished meanwhile, and sent the next one.
+        if chosen.workflow_ids and (left := find_open_ids(client, chosen.workflow_ids)[0]):
+            workflows = count_text(len(left), "workflow")
+            warnings.append(f"steps are left in {workflows}; `raftmq task revoke` cancels one")
+        incomplete = bool(in_flight or seen.not_found or warnings)
         return msgspec.structs.replace(
-            seen, removed=removed, in_flight=in_flight, dry_run=False, incomplete=incomplete
+            seen,
+            removed=removed,
+            in_flight=in_flight,
+            dry_run=False,
+            incomplete=incomplete,
+            warnings=warnings,
         )
 
     def report(self, client: Client, answer: DismissedView) -> Report:
@@ -240,7 +278,7 @@ def _consequences(seen: DismissedView) -> tuple[str, ...]:
         lines.append(f"lost: {counted_names_text(seen.lost, NAMES_SHOWN)}. {LOST_OUTCOME}")
     if seen.not_found:
         lines.append(not_found_text(seen.not_found))
-    return (*lines, *awaiting_worker_lines(seen.awaiting_worker))
+    return (*lines, *awaiting_worker_lines(seen.awaiting_worker), *seen.warnings)
 
 
 def _in_flight_lines(seen: DismissedView) -> tuple[str, ...]:

@@ -34,7 +34,7 @@ RUNS: Final[Columns] = {
 }
 
 
-def task_text(seen: TaskView) -> str:
+def task_text(seen: TaskView, *, can_retry: bool = True) -> str:
     """Format the details of a task for a terminal.
 
     The task's name, state, error and traceback come first. They are followed by its latest run, and
@@ -61,7 +61,8 @@ def task_text(seen: TaskView) -> str:
         ("state", _state_text(seen, run)),
         ("error", details.pop("error", None)),
     ]
-    lines = fields([*first, *known, *details.items(), *_retry_fields(seen, run)])
+    retry = [each for each in _retry_fields(seen, run) if can_retry or each[0] != "to retry"]
+    lines = fields([*first, *known, *details.items(), *retry])
     if traceback := (result and result.traceback) or (run and run.traceback):
         at = sum(cell is not None for _, cell in first)
         lines[at:at] = ["", *traceback_lines(traceback), ""]

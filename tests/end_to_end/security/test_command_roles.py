@@ -4,17 +4,21 @@ import json
 import re
 from pathlib import Path
 
+import amqp
 import msgspec
 import pytest
+from celery import Celery
 from click.testing import CliRunner
 
+import raftmq
 from broker.actions.catalog import CLIENT_ACTIONS
 from broker.actions.tasks import worker_control
 from broker.actions.tasks.pauses import ListPausedTasks
 from broker.cli import cli
+from broker.errors import AccessRefused
 from broker.health.schedules import overdue_text
 from broker.wire.access import Role
-from tests.end_to_end.http_calls import client_of
+from tests.end_to_end.http_calls import ask, basic, client_of
 from tests.end_to_end.operations import TASK, publish
 from tests.kombu_transport.beat.support import HOURLY, store_in_the_past
 from tests.support.celery_worker import Worker
@@ -187,3 +191,56 @@ def test_operator_of_one_virtual_host_cannot_resume_the_cluster(cluster):
     url = f"raftmq://local:right@{cluster.nodes[0].address}//"
     result = CliRunner().invoke(cli, ["cluster", "resume", "--url", url])
     assert result.exit_code and "in all virtual hosts" in result.output
+
+
+@pytest.fixture(scope="module")
+def workflow_id(cluster):
+    """A chain in the virtual host `ours`, and a user who has only `theirs`."""
+    with client_of(cluster) as client:
+        client.add_user("stranger", {"theirs": "operator"}, "right")
+    with app_of(cluster, "APP", "ours") as app:
+        return (app.signature("first") | app.signature("last")).apply_async().id
+
+
+def app_of(cluster, user, vhost):
+    url = f"raftmq://{user}:right@{cluster.nodes[0].address}/{vhost}"
+    return Celery(broker=url, set_as_current=False)
+
+
+@pytest.mark.parametrize(
+    ("user", "vhost"), [("stranger", "theirs"), ("stranger", "ours"), ("MONITOR", "ours")]
+)
+def test_only_app_role_of_its_virtual_host_sees_or_cancels_a_workflow(
+    cluster, workflow_id, user, vhost
+):
+    id, node, is_refused = workflow_id, cluster.nodes[0], vhost == "ours"
+    with app_of(cluster, user, vhost) as app:
+        url, job = app.conf.broker_url, raftmq.workflow(app, id)
+        if is_refused:
+            for method in (job.status, job.cancel):
+                with pytest.raises(amqp.AccessRefused if user == "stranger" else AccessRefused):
+                    method()
+        else:
+            assert job.status().state == "unknown" and not job.cancel().found
+    for line in ("status", "status --workflow", "revoke --yes", "dismiss --yes"):
+        result = CliRunner().invoke(cli, ["task", *line.split(), id, "--url", url])
+        assert "first" not in result.output and "queued:" not in result.output
+        assert not is_refused or result.exit_code
+    assert id not in CliRunner().invoke(cli, ["task", "workflows", "--url", url]).output
+    requests = [
+        ("GET", f"/tasks/{id}/status?vhost={vhost}", None),
+        ("GET", f"/workflows?vhost={vhost}", None),
+        *(
+            ("POST", "/tasks/revoke", {"task_ids": [id], "vhost": vhost, **options})
+            for options in ({}, {"workflow": True}, {"workflow": True, "dry_run": True})
+        ),
+    ]
+    for method, path, body in requests:
+        # A node shares this response between identical requests.
+        assert ask(node, f"/tasks/{id}/status?vhost=ours", basic("APP"))[1]["total"] == 2
+        status, answer, _ = ask(node, path, basic(user), method, body)
+        assert status == (403 if is_refused else 200), answer
+        assert not answer.get("workflows") and not answer.get("total")
+    with app_of(cluster, "APP", "ours") as app:
+        status = raftmq.workflow(app, id).status()
+    assert (status.state, status.total) == ("queued", 2)

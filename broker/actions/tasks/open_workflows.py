@@ -1,0 +1,68 @@
+"""Finds the unfinished workflows that the IDs of `task revoke` and `task dismiss` stand for."""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from broker.client import Client
+from broker.tasks.search_progress import report_progress
+from broker.tasks.workflow.status import IdKind, Workflow, find_open_ids, resolve_id
+from broker.text.formatting import count_text, excerpt
+
+RESOLVED_MAX: Final = 20
+"""With more IDs than this, only those that a queued message leads to are resolved."""
+
+
+class OpenWorkflows(NamedTuple):
+    """What a list of IDs stands for. An ID in neither field is unknown, finished or a sent task."""
+
+    found: dict[str, Workflow]  #: by the given ID
+    inner: list[str]  #: unsent steps that others follow, which do not stand for their workflow
+    gaps: list[str]  #: why a queued step may have been missed
+
+    def warnings(self, advice: str) -> list[str]:
+        if not self.inner:
+            return self.gaps
+        others = f" and {count_text(len(self.inner) - 1, 'other ID')}" if self.inner[1:] else ""
+        ids = f"{excerpt(self.inner[0])}{others}"
+        return [*self.gaps, f"not sent yet, and not the last step of a workflow: {ids}; {advice}"]
+
+
+def behind_ids(client: Client, ids: Sequence[str]) -> OpenWorkflows:
+    """Return the workflows of the groups and the unsent last steps among IDs without a message."""
+    named, gaps = find_open_ids(client, ids) if ids else (set(), [])
+    found, inner = {}, []
+    # That search can miss a step that is sent while it runs.
+    candidates = [id for id in ids if id in named or len(ids) <= RESOLVED_MAX]
+    for done, id in enumerate(candidates):
+        report_progress(f"reading workflow {done + 1:,} of {len(candidates):,}")
+        each = resolve_id(client, id)
+        if each.kind in (IdKind.TASK, IdKind.UNKNOWN) or each.status.is_finished:
+            continue
+        if each.kind is IdKind.UNSENT and each.workflow_id != id:
+            inner.append(id)
+        else:
+            found[id] = each
+    return OpenWorkflows(found, inner, gaps)
+
+
+def around_ids(client: Client, ids: Sequence[str]) -> OpenWorkflows:
+    """Return the whole workflow of each step or group."""
+    found: dict[str, Workflow] = {}
+    by_step: dict[str, Workflow] = {}
+    gaps: dict[str, None] = {}
+    for done, id in enumerate(ids):
+        report_progress(f"reading workflow {done + 1:,} of {len(ids):,}")
+        if (each := by_step.get(id)) is None:
+            each = whole_workflow(client, id)
+            by_step |= dict.fromkeys(each.step_ids, each)
+        if each.kind is IdKind.UNKNOWN:
+            gaps |= dict.fromkeys(each.status.gaps)
+        elif not each.status.is_finished:
+            found[id] = each
+    return OpenWorkflows(found, [], list(gaps))
+
+
+def whole_workflow(client: Client, id: str) -> Workflow:
+    """Return the workflow whose ID `delay()` has returned, given any of its steps or groups."""
+    found = resolve_id(client, id)
+    return found if found.workflow_id == id else resolve_id(client, found.workflow_id)
