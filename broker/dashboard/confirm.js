@@ -16,11 +16,12 @@ const showToast = (text) => window.dispatchEvent(new CustomEvent("said", { detai
 
 /**
  * A dialog that asks for confirmation and then applies a change. Cancel has the initial focus.
+ * back: the label of that button, if "Cancel" would be ambiguous.
  * name: text that the user must type to confirm, for example before purging a queue.
  * atOnce: the change is a single request, so it cannot be stopped.
  * work: ({stopped(), progress(done)}) -> {text, skipped: {reason: count}} or {text, warnings: [sentence]}
  */
-export function Confirm({ title, button, danger, name, ready = true, total, atOnce, work, close, children }) {
+export function Confirm({ title, button, back = "Cancel", danger, name, ready = true, total, atOnce, work, close, children }) {
   const [typed, setTyped] = useState("");
   const [at, setAt] = useState({ stage: "asked" });
   const stopped = useRef(false);
@@ -52,7 +53,7 @@ export function Confirm({ title, button, danger, name, ready = true, total, atOn
         ${children}
         ${name && html`<${Entry} label=${html`Type <b><bdi>${name}</bdi></b> to continue`} value=${typed} change=${setTyped} />`}
         <div class="buttons">
-          <button type="button" ref=${cancel} onClick=${() => close(false)}>Cancel</button>
+          <button type="button" ref=${cancel} onClick=${() => close(false)}>${back}</button>
           <button class=${danger ? "danger" : "main"} disabled=${!isReady}>${button}</button>
         </div>
       </form>

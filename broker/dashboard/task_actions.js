@@ -44,8 +44,8 @@ export const REVOKE_EFFECT =
 export function Revoke({ id, vhost, close }) {
   const work = async () => {
     const body = { task_ids: [id], vhost };
-    const { removed, marked, unfinalized } = await request("tasks/revoke", { method: "POST", body });
-    const text = removed ? "The task was revoked." : marked ? "The task was revoked. If it has already started, it continues unless you terminate it." : "Nothing was revoked, because the task has finished or has not been sent yet.";
+    const { removed, marked, workflows, unfinalized } = await request("tasks/revoke", { method: "POST", body, within: LONG_MS });
+    const text = workflows?.length ? "The task had replaced itself with a workflow, which was canceled." : removed ? "The task was revoked." : marked ? "The task was revoked. If it has already started, it continues unless you terminate it." : "Nothing was revoked, because the task has finished or has not been sent yet.";
     return withUnfinalized({ text }, unfinalized);
   };
   return html`<${Confirm} title="Revoke this task?" button="Revoke" danger work=${work} close=${close}>

@@ -15,6 +15,7 @@ import { Timeline, titleOf, useTimeline } from "./timeline.js";
 import { RetryTaskDialog, Revoke } from "./task_actions.js";
 import { TaskList } from "./task_list.js";
 import { TaskName } from "./task_name.js";
+import { CancelWorkflow, WorkflowProgress, useWorkflowStatus } from "./workflow_status.js";
 
 export function Tasks() {
   const { query } = useRoute();
@@ -52,6 +53,8 @@ function OneTask({ id, vhost }) {
   const [isReady, every] = [stages.data || stages.fault, intervalFor(stages.data)];
   const { data } = useLive(isReady ? pathOf(["tasks", id], { vhost }) : null, every);
   const timeline = useTimeline(vhost, isReady ? id : null, every);
+  const status = useWorkflowStatus(vhost, stages.data?.stages.length ? id : null, every).data;
+  const isCanceled = status?.state === "canceled";
   const name = data?.task || data?.result?.name;
   const lostMessages = data?.found.filter((each) => each.queue === "celery.lost") ?? [];
   const isKept = lostMessages.length > 0 || data?.found.some((each) => each.queue === "celery.failed");
@@ -63,14 +66,16 @@ function OneTask({ id, vhost }) {
   // A return value can be long, so it comes after the workflow, whereas errors and progress come first.
   const hasSucceeded = data?.state === "SUCCESS";
   const resultCard = html`<section class="card result">${hasSucceeded && result}</section>`;
-  const workflow = html`<${Stages} asked=${stages} vhost=${vhost} now=${timeline.data?.now_ms ?? Date.now()} retry=${() => setDecision("workflow")} />`;
+  const workflow = html`<${Stages} asked=${stages} vhost=${vhost} now=${timeline.data?.now_ms ?? Date.now()} retry=${!isCanceled && (() => setDecision("workflow"))}>
+    ${status && html`<${WorkflowProgress} of=${status} cancel=${() => setDecision("cancel")} />`}
+  <//>`;
   return html`
     <${Heading} title=${name || titleOf(timeline.data ?? {})}>
       <div class="buttons summary">
         <code class="faint id">${id}</code>
         <${Vhosts} vhost=${vhost} />
         ${name && html`<a key="name" class="button" href=${nameLink(vhost, name)}>All runs of this task</a>`}
-        ${ended && !isUnsent(data) && html`<button key="again" onClick=${() => setDecision("again")}>${hasSucceeded ? "Run again…" : "Retry…"}</button>`}
+        ${ended && !isUnsent(data) && !isCanceled && html`<button key="again" onClick=${() => setDecision("again")}>${hasSucceeded ? "Run again…" : "Retry…"}</button>`}
         ${may && lostMessages.length > 0 && html`<button key="dismiss" class="danger" onClick=${() => setDecision("dismiss")}>Dismiss…</button>`}
         ${data?.found.length > 0 && !ended && !data.revoked_in_flight && html`<button key="revoke" class="danger" onClick=${() => setDecision("revoke")}>Revoke…</button>`}
         ${may && isRunning && html`<button key="terminate" class="danger" onClick=${() => setDecision("terminate")}>Terminate…</button>`}
@@ -88,6 +93,7 @@ function OneTask({ id, vhost }) {
       queue=${{ vhost, name: "celery.lost" }} state="ready" filter=${{}} ids=${lostMessages.map((each) => String(each.id))} change=${DISMISS_LOST} close=${close}
     />`}
     ${decision === "workflow" && html`<${RetryWorkflowDialog} id=${id} vhost=${vhost} close=${close} />`}
+    ${decision === "cancel" && html`<${CancelWorkflow} id=${status?.id ?? id} vhost=${vhost} close=${close} />`}
     ${decision === "terminate" && html`<${TerminateTask} id=${id} vhost=${vhost} close=${close} />`}
     ${decision === "revoke" && html`<${Revoke} id=${id} vhost=${vhost} close=${close} />`}
   `;

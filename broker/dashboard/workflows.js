@@ -8,6 +8,7 @@ import { StateBadge } from "./icons.js";
 import { TimeRangeSelector, Vhosts, taskLink } from "./scope.js";
 import { Table } from "./tables.js";
 import { Gaps } from "./timeline.js";
+import { CancelWorkflow } from "./workflow_status.js";
 
 const LISTED = 20;
 const LISTED_MAX = 200;
@@ -38,6 +39,7 @@ export function Workflows() {
 
 function WorkflowList({ vhost, filters }) {
   const [limit, setLimit] = useState(LISTED);
+  const [toCancel, setToCancel] = useState(null);
   const view = pathOf(["workflows"], { vhost, ...filters });
   const { data, fault } = useLive(pathOf(["workflows"], { vhost, limit, ...filters }), 5000, { view, within: LONG_MS, share: 30 });
   if (!data) return html`<div><${RequestStatus} fault=${fault} /></div>`;
@@ -47,6 +49,7 @@ function WorkflowList({ vhost, filters }) {
       name: "Workflow",
       cell: (each) => html`<div class="workflow">
         <${Name} of=${each.name || each.id} isTask=${Boolean(each.name)} href=${taskLink(vhost, each.id)} />
+        <${Subject} of=${each} />
         <span class="faint">${each.kind}<span class="narrow-inline">, ${ageOf(each, data)}</span></span>
       </div>`,
     },
@@ -54,6 +57,7 @@ function WorkflowList({ vhost, filters }) {
     { name: "Progress", cell: (each) => html`<${Progress} of=${each} />` },
     { name: "State", rank: 3, cell: (each) => html`<${StateBadge} of=${each.state} />` },
     { name: "Waiting for", wraps: true, cell: (each) => html`<bdi>${breakable(each.waits_for)}</bdi>` },
+    { name: "", cell: (each) => html`<button class="danger" aria-label=${`Cancel ${each.name || each.id}`} onClick=${() => setToCancel(each.workflow_id)}>Cancel…</button>` },
   ];
   return html`<div class="story workflows">
     <${RequestStatus} fault=${fault} data=${data} />
@@ -63,24 +67,30 @@ function WorkflowList({ vhost, filters }) {
     </section>
     <section hidden=${filters.state === "failed"}>
       <h2>Open</h2>
-      <${Table} label="Open workflows" columns=${columns} rows=${data.workflows} id=${(each) => each.id} empty=${noMatch || "No open workflows were found."} />
+      <${Table} label="Open workflows" columns=${columns} rows=${data.workflows} id=${(each) => each.workflow_id} empty=${noMatch || "No open workflows were found."} />
     </section>
     <p class="more" hidden=${!data.has_more && !data.has_more_failed}>
       There may be more. ${limit < LISTED_MAX && html`<button onClick=${() => setLimit(Math.min(LISTED_MAX, 4 * limit))}>Show more</button>`}
     </p>
     <${Gaps} of=${data.gaps} />
     <p class="more">A chord with no queued or running part is listed only with RaftMQ's result backend.</p>
+    ${toCancel && html`<${CancelWorkflow} id=${toCancel} vhost=${vhost} close=${() => setToCancel(null)} />`}
   </div>`;
 }
 
 const failedColumns = (vhost) => [
-  { name: "Workflow", cell: ({ id, name, step }) => html`<div class="workflow">
-    <${Name} of=${name} isTask href=${taskLink(vhost, step.task_id)} /><span class="faint"><${Name} of=${id} /></span>
+  { name: "Workflow", cell: (each) => html`<div class="workflow">
+    <${Name} of=${each.name} isTask href=${taskLink(vhost, each.step.task_id)} /><${Subject} of=${each} /><span class="faint"><${Name} of=${each.workflow_id} /></span>
   </div>` },
   { name: "Failed", cell: ({ step }) => html`<${Time} ms=${step.ended_ms} />` },
   { name: "Step", rank: 2, cell: ({ step }) => html`<${Name} of=${step.task} />` },
   { name: "Error", wraps: true, cell: ({ step }) => html`<span class="error"><${ErrorText} of=${errorText(step)} /></span>` },
 ];
+
+/** The tenant and the identifiers, which tell the runs of one pipeline apart. */
+const Subject = ({ of: { key, identifiers } }) => html`<span class="subject" hidden=${!key && !identifiers.length}>
+  ${key && html`<span>Tenant <b><bdi>${key}</bdi></b></span>`}${identifiers.map((text, at) => html`<code key=${at}>${text}</code>`)}
+</span>`;
 
 const ageOf = ({ started_ms }, { now_ms }) => span(started_ms && (now_ms - started_ms) / 1000);
 
