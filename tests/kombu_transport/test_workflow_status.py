@@ -16,6 +16,7 @@ from broker.actions.tasks.retry_many import RunAgain
 from broker.cli import cli
 from broker.client.queues.statuses import own_queues
 from broker.client.session.session import Session
+from broker.tasks.cancel import cancel_workflows
 from broker.tasks.workflow import queues, step_reader
 from broker.tasks.workflow.queues import QueueReader
 from broker.tasks.workflow.status import (
@@ -33,6 +34,7 @@ from tests.kombu_transport.workflow_shapes import build
 from tests.support.cluster import Cluster, eventually
 from tests.support.entry_points import entry_points_installed
 from tests.support.full_history import fill_history
+from tests.support.long_variants import long_cases
 
 pytestmark = pytest.mark.slow
 
@@ -55,6 +57,7 @@ STEPS = {
     "replaced part": (3, 5, 2),
     "long chain": (25, 25, 12),
 }
+USUAL = ("chain", "long parts", "group", "chord of chords", "group as body", "replaced by group")
 
 
 @pytest.fixture(scope="module")
@@ -105,7 +108,7 @@ def test_workflow_is_queued_with_its_total_once_it_is_sent(idle: Shop, shop: Sho
     assert brief(other) == ("unknown", 0, None, False) and "outbox" in other.gaps[0]
 
 
-@pytest.mark.parametrize("shape", STEPS)
+@pytest.mark.parametrize("shape", [*USUAL, *long_cases(e for e in STEPS if e not in USUAL)])
 def test_workflow_runs_fails_and_succeeds_after_a_retry(
     shop: Shop, shape: str, tmp_path: Path
 ) -> None:
@@ -375,6 +378,38 @@ def test_removed_step_stops_its_workflow_before_and_after_it_is_finalized(idle: 
             lambda: not own_queues(idle.client, name="celery")[0].unfinalized, 20, "finalization"
         )
         check()
+
+
+def test_canceled_workflow_finishes_with_its_running_step(shop: Shop, tmp_path: Path) -> None:
+    gate = tmp_path / "gate"
+    failed = (shop.part(how="fail") | shop.part()).apply_async().id
+    finished(shop, failed)
+    ids = [
+        (shop.part(gate=str(gate), how="fail") | shop.part()).apply_async().id,
+        chord([shop.part(gate=str(gate)), shop.part()], shop.total()).apply_async().id,
+    ]
+    try:
+        for id, done in zip(ids, (0, 1), strict=True):
+            wait_for(shop, id, lambda status, done=done: status.running and status.done == done)
+        cancel_workflows(shop.client, [*ids, failed, "in an outbox"])
+        statuses = [read_status(shop.client, id) for id in ids]
+        assert [(each.state, each.is_finished) for each in statuses] == [("canceled", False)] * 2
+    finally:
+        gate.touch()
+    statuses = [finished(shop, id) for id in (*ids, failed, "in an outbox")]
+    assert [brief(each)[:3] for each in statuses] == [
+        ("canceled", 0, 2),
+        ("canceled", 2, 3),
+        ("failed", 0, 2),
+        ("canceled", 0, None),
+    ]
+    for id in ids:
+        stages = shop.stages(id, bool)
+        assert (stages.state, stages.failed_steps) == ("canceled", 0)
+        assert task_state(shop.app, id).state in ("REVOKED", "FAILURE")
+        shop.story(id, "canceled")
+    story = shop.story(statuses[0].failures[0].task_id, "failed")
+    assert story.remainder.retry_continues is False
 
 
 def test_steps_before_the_recent_period_are_found(

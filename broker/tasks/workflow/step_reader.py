@@ -23,6 +23,7 @@ from broker.errors import NotFound
 from broker.tasks.model.links import FOLLOWERS
 from broker.tasks.model.progress import is_republished
 from broker.tasks.model.status import SLACK_MS, Status, removal_evidence
+from broker.tasks.model.workflows import ids_led_to
 from broker.tasks.repair.kept import note_id
 from broker.tasks.repair.retry import read_retry_notes
 from broker.tasks.repair.retry_message import retry_id
@@ -40,7 +41,6 @@ from broker.tasks.workflow.history import (
 from broker.tasks.workflow.own_progress import ReadResult, read_outcome
 from broker.tasks.workflow.queues import QueueReader
 from broker.tasks.workflow.stage_views import STOPPING
-from broker.tasks.workflow.steps import Layout
 from broker.tasks.workflow.traces import Trace, age_key, is_replaced, trace_of_message
 from broker.tasks.workflow.views import UNLOCK, TaskLine
 from broker.wire.queues import PREVIEW_MAX, MessageView, removal_reason
@@ -319,8 +319,7 @@ class StepReader:
 
 def later_ids(trace: Trace) -> set[str]:
     """Return the IDs of all the steps and groups that follow a task, if its links are known."""
-    stages = Layout(trace.links).stages if trace.followers else ()
-    return {id for each in stages for id in (each.group_id, *(t.task_id for t in each.tasks))}
+    return set(map(sanitize_name, ids_led_to("", "", trace.links)))
 
 
 def _may_be_member(trace: Trace) -> bool:

@@ -124,6 +124,18 @@ def test_monitor_role_cannot_see_task_results(cluster: Cluster) -> None:
     assert (seen["looker"]["state"], seen["looker"]["result"]) == ("UNKNOWN", None)
 
 
+def test_app_role_sees_state_of_workflow_and_monitor_role_does_not(cluster: Cluster) -> None:
+    with client_of(cluster, "shop") as client:
+        client.declare_queue("members")
+        _, content, how = build_task_message(NewTask("pay", [SECRET]), "test")
+        content.headers |= {"group": "batch", "group_index": 0}
+        client.publish(content, "", "members", options=how)
+    path = "/tasks/batch?vhost=shop"
+    seen = {name: ask(cluster.nodes[0], path, basic(name))[1] for name in ("shop", "looker")}
+    assert (seen["shop"]["state"], seen["shop"]["progress"]["total"]) == ("QUEUED", 1)
+    assert seen["looker"]["state"] == "UNKNOWN" and SECRET not in str(seen)
+
+
 def test_monitor_role_cannot_see_task_arguments(cluster: Cluster) -> None:
     with client_of(cluster, "shop") as client:
         client.declare_queue("fails")
