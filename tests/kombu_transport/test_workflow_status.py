@@ -391,7 +391,10 @@ def test_canceled_workflow_finishes_with_its_running_step(shop: Shop, tmp_path: 
     try:
         for id, done in zip(ids, (0, 1), strict=True):
             wait_for(shop, id, lambda status, done=done: status.running and status.done == done)
-        cancel_workflows(shop.client, [*ids, failed, "in an outbox"])
+        doomed = shop.chord([shop.part(how="fail"), shop.part("unread")]).id
+        wait_for(shop, doomed, lambda status: status.failures)
+        cancel_workflows(shop.client, [*ids, doomed, failed, "in an outbox"])
+        assert brief(read_status(shop.client, doomed)) == ("canceled", 0, 3, True)
         statuses = [read_status(shop.client, id) for id in ids]
         assert [(each.state, each.is_finished) for each in statuses] == [("canceled", False)] * 2
     finally:

@@ -466,7 +466,9 @@ def ends_chain(run: TaskLine) -> bool:
 def _had_ended(node: Node, at_ms: int) -> bool:
     if node.line is None or not node.was_sent:
         return node.state not in (Status.NOT_SENT, Status.UNKNOWN)
-    return node.state not in ACTIVE and (node.line.ended_ms or node.line.sent_ms or 0) < at_ms
+    # The cancellation itself revokes steps, whose times cannot be relied on to show that.
+    is_over = node.state not in (*ACTIVE, Status.REVOKED)
+    return is_over and (node.line.ended_ms or node.line.sent_ms or 0) < at_ms
 
 
 def _sent_ms(node: Node) -> int:
