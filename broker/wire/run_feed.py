@@ -33,6 +33,7 @@ class FollowedRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
     task: str
     state: EndState
     has_message: bool  #: for a successful run, this means that it has changed its chain
+    has_followers: bool
     ids: tuple[str, ...]  #: those of its own, its group's and its followers' IDs that matched
 
 

@@ -95,6 +95,6 @@ def _matching(rows: list[EndedTask], question: FeedQuestion) -> list[FollowedRun
         for follower in end.followers:
             named.update(follower.ids)
         if ids := [id for id in named if id and crc32(id.encode()) in wanted]:
-            run = FollowedRun(end.task_id, end.task, end.state, bool(end.message), (*sorted(ids),))
-            runs.append(run)
+            flags = bool(end.message), bool(end.followers)
+            runs.append(FollowedRun(end.task_id, end.task, end.state, *flags, tuple(sorted(ids))))
     return runs

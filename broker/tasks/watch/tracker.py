@@ -25,8 +25,10 @@ CONFIRM_S: Final = 0.4
 RECHECK_S: Final = 0.5
 RECHECK_MAX_S: Final = 10.0
 """Shortest and longest interval between the readings of a status that can change without a run."""
+PROMPT_READINGS: Final = 3
+"""Number of readings of a workflow that may have ended which do not wait for the throttle."""
 PAUSE_PER_READING: Final = 4
-"""Pause before a workflow is read again, as a multiple of the time that its last reading took."""
+"""Pause before a workflow is read again, as a multiple of the cost of its last reading."""
 MISSING_S: Final = 60.0
 LOST_S: Final = 300.0
 """Time after which a watch fails if the state is unknown: from the start, and later.
@@ -62,13 +64,14 @@ class Tracker:
         self.open_ids: dict[str, None] = {}  #: the steps that have yet to end
         self.due: Due | None = Due(Urgency.OUTDATED, now)
         self.not_before = now
+        self._prompt_left = PROMPT_READINGS
         self.gives_up_at = math.inf  #: unless a reading determines the state by then
         self._reading: Workflow | None = None
         self._running: list[RunningStep] = []
         self._succeeded: set[str] = set()  #: those that the reading has not counted
         self._stopped: set[str] = set()
         self._during_reading: list[FollowedRun] | None = None
-        self._created_at = self._changed_at = self._began_at = now
+        self._created_at = self._changed_at = now
         self._completed_at: float | None = None
         self._has_started = self._is_canceled = self._was_known = False
 
@@ -78,14 +81,20 @@ class Tracker:
         due = Due(urgency, at)
         self.due = due if self.due is None else min(self.due, due)
 
-    def begin_reading(self, now: float) -> None:
-        self.due, self._during_reading, self._began_at = None, [], now
+    @property
+    def is_prompt(self) -> bool:
+        """Whether the reading that is due is exempt from the throttle."""
+        return self.due is not None and self.due.urgency is Urgency.ENDING and self._prompt_left > 0
+
+    def begin_reading(self) -> None:
+        self._prompt_left -= self.is_prompt
+        self.due, self._during_reading = None, []
 
     def fail_reading(self, now: float) -> None:
         self._during_reading, self.gives_up_at = None, math.inf
         self.request_reading(Urgency.OUTDATED, now + RECHECK_S)
 
-    def end_reading(self, reading: Workflow, now: float, routine_s: float) -> None:
+    def end_reading(self, reading: Workflow, now: float, cost_s: float, routine_s: float) -> None:
         """Adopt a reading, which may include any of the runs that were reported during it."""
         runs, self._during_reading = self._during_reading or (), None
         status = reading.status
@@ -94,7 +103,7 @@ class Tracker:
         self._reading, self._running = reading, status.running
         self.open_ids, self._succeeded = dict.fromkeys(sorted(reading.open_ids)), set()
         self._completed_at = None
-        self.not_before = now + min(PAUSE_PER_READING * (now - self._began_at), RECHECK_MAX_S)
+        self.not_before = now + min(PAUSE_PER_READING * cost_s, RECHECK_MAX_S)
         if status.state is WorkflowState.UNKNOWN:
             self.gives_up_at = min(
                 self.gives_up_at, now + (LOST_S if self._was_known else MISSING_S)
@@ -138,7 +147,7 @@ class Tracker:
         elif reading is None or id not in reading.step_ids:
             if reading is None or reading.status.total is None:
                 self._succeeded.add(id)
-            is_last = id == self._recorded_id
+            is_last = id == self._recorded_id or not run.has_followers
             self._request_unless_reading(Urgency.ENDING if is_last else Urgency.OUTDATED, now)
 
     def _request_unless_reading(self, urgency: Urgency, now: float) -> None:

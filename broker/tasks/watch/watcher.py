@@ -48,14 +48,17 @@ FEED_STEPS_MAX: Final = 20
 """Maximum number of requests for runs in one poll. The next poll continues from there."""
 STEPS_S: Final = 1.0
 STEPS_SHARE: Final = 0.08
-"""Shortest interval between checks of the unfinished steps, and the share of time they may take."""
+"""Shortest interval between checks of the unfinished steps, and their share of a core."""
 CHECKED_STEPS_MAX: Final = 1000
 """Number of steps that one check looks up in the queues. Successive checks cover the others."""
 READING_SHARE: Final = 0.1
 READING_BURST_S: Final = 2.0
-"""The share of time that readings may take, and how much of it can be saved up."""
+"""The share of a core that readings may use, and how much of it can be saved up."""
 READING_DEBT_S: Final = 0.3
 """Limit on the overdraft, so that one slow reading does not suspend the others for long."""
+READING_COST_RATIO: Final = 12
+STEPS_COST_RATIO: Final = 3
+"""The nodes' CPU time for a reading and for a check, as a multiple of the reader thread's own."""
 ROUTINE_S: Final = 30.0
 """Shortest interval between readings that only guard against a change that was not reported."""
 _PERMANENT: Final = (AccessRefused, ConfigError, InvalidArgument)
@@ -244,11 +247,11 @@ class Watcher:
 
     def _read(self) -> None:
         """Check the unfinished steps, and read workflows until the next check is due."""
-        started = time.monotonic()
+        started, cost = time.monotonic(), _start_meter(STEPS_COST_RATIO)
         if not self._problem:
             with suppress(RaftMQError):  # the feed thread reports it
                 self._check_steps(self._connect())
-        ends = started + min(max(STEPS_S, (time.monotonic() - started) / STEPS_SHARE), 10 * STEPS_S)
+        ends = started + min(max(STEPS_S, cost() / STEPS_SHARE), 10 * STEPS_S)
         while not self.is_closed:
             self._has_work.clear()
             if (watched := self._take_due()) is not None:
@@ -259,11 +262,11 @@ class Watcher:
                 break
 
     def _take_due(self) -> Watched | None:
-        """Begin the most urgent reading, if one is due and the time for it has been saved up."""
+        """Begin the most urgent reading, if one is due and the throttle allows it."""
         now = time.monotonic()
         earned_s, self._credited_at = (now - self._credited_at) * READING_SHARE, now
         self._credit_s = min(self._credit_s + earned_s, READING_BURST_S)
-        if self._credit_s <= 0 or self._problem:
+        if self._problem:
             return None
         # A routine reading leaves credit for the others. Every fourth ignores urgency, or else
         # workflows whose steps keep failing would starve the new ones.
@@ -275,16 +278,17 @@ class Watcher:
                 for id, each in self._watched.items()
                 if (due := each.tracker.due) and due.urgency <= least and due.at <= now
                 if each.is_followed and each.tracker.not_before <= now
+                if self._credit_s > 0 or each.tracker.is_prompt
             ]
             if not waiting:
                 return None
             watched = self._watched[min(waiting)[2]]
-            watched.tracker.begin_reading(now)
+            watched.tracker.begin_reading()
         self._readings += 1
         return watched
 
     def _read_workflow(self, watched: Watched) -> None:
-        tracker, started = watched.tracker, time.monotonic()
+        tracker, cost = watched.tracker, _start_meter(READING_COST_RATIO)
         try:
             reading = resolve_id(self._connect(), tracker.id, self._read_result)
         except Exception as error:  # noqa: BLE001  passed on
@@ -298,7 +302,7 @@ class Watcher:
             with self._lock:
                 now, link_ids = time.monotonic(), tracker.link_ids
                 # Routine readings add up to at most one per second.
-                tracker.end_reading(reading, now, max(ROUTINE_S, len(self._watched)))
+                tracker.end_reading(reading, now, cost(), max(ROUTINE_S, len(self._watched)))
                 watched.problem = ""
                 if tracker.link_ids != link_ids:
                     self._links = None
@@ -306,7 +310,7 @@ class Watcher:
                 if now >= tracker.gives_up_at:
                     text = f"the state of workflow {tracker.id!r} has remained unknown."
                     self._drop(watched, NotFound(" ".join([text, *reading.status.gaps])))
-        self._credit_s = max(self._credit_s - (time.monotonic() - started), -READING_DEBT_S)
+        self._credit_s = max(self._credit_s - cost(), -READING_DEBT_S)
 
     def _check_steps(self, client: Client) -> None:
         """Update the running steps, and notice the waiting ones that have been removed."""
@@ -347,6 +351,15 @@ class Watcher:
                 for id in ids:
                     if any(isinstance(place, Removed) for place in places[id]):
                         watched.tracker.note_stopped(id, time.monotonic())
+
+
+def _start_meter(ratio: float) -> Callable[[], float]:
+    """Return a function that estimates the CPU time that this thread has caused since now.
+
+    The elapsed time alone would count network latency, and waits for the GIL of a busy process.
+    """
+    started, used = time.monotonic(), time.thread_time()
+    return lambda: min(time.monotonic() - started, ratio * (time.thread_time() - used))
 
 
 def _wake(watched: Watched) -> None:

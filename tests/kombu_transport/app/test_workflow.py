@@ -165,6 +165,19 @@ def test_watch_ends_without_credit_for_another_reading(app, step, gates, reading
         assert loop.finish() == (WorkflowState.SUCCEEDED, 3, 3) and len(readings) == 1
 
 
+def test_watch_of_unread_workflow_counts_steps_and_ends(app, step, gates, readings, monkeypatch):
+    monkeypatch.setattr(watcher, "READING_BURST_S", 0)
+    monkeypatch.setattr(tracker, "FIRST_STATUS_S", 0)
+    first, second = (step(str(gate)) for gate in gates[:2])
+    with watching(app, (first | group(second, step(str(gates[1])))).delay()) as loop:
+        loop.until(lambda status: status.gaps)
+        gates[0].touch()
+        status = loop.until(lambda status: status.done)
+        assert (status.state, status.done, status.total, readings) == ("running", 1, None, [])
+        gates[1].touch()
+        assert loop.finish() == (WorkflowState.SUCCEEDED, 3, 3)
+
+
 def test_watch_reports_progress_of_later_step(app, step, gates):
     result = chain(step(str(gates[0])), step(str(gates[1]))).delay()
     with watching(app, result) as loop:
