@@ -125,18 +125,17 @@ def test_list_has_open_workflows_oldest_first_until_they_finish(shop: Shop, idle
     eventually(lambda: not listed(shop), 20, "the workflows to finish or fail")
 
 
-def test_nested_workflows_are_listed_by_their_unfinished_levels(shop: Shop, idle: str) -> None:
+def test_nested_workflow_is_listed_once(shop: Shop, idle: str) -> None:
     inner = chord([shop.part(idle)], shop.total(), app=shop.app)
     outer = shop.chord([inner, shop.part(idle)])
     body = chain(shop.total(), shop.part(idle), shop.part())
     last = chord([shop.part(), shop.part()], body, app=shop.app).apply_async()
     step = shop.story(last.id, "It follows shop.part", idle).before[0]
     shop.story(step.parent_id, "succeeded", header="2 of 2 have finished")
-    eventually(lambda: len(listed(shop)) == 3, 20, "the finished chord to be unlisted")
+    eventually(lambda: len(listed(shop)) == 2, 20, "the finished chord to be unlisted")
     found = listed(shop)
     assert sorted(map(progress, found.values())) == [
         ("chain", PART, found[step.task_id].finished, found[step.task_id].finished + 2, 0),
-        ("chord", TOTAL, 0, 1, 0),
         ("chord", TOTAL, 0, 2, 0),
     ]
     assert "2 are waiting" in found[outer.parent.id].waits_for
@@ -216,10 +215,10 @@ def test_filters_apply_before_the_limit(shop: Shop, idle: str) -> None:
         (shop.part(idle) | shop.step(name)).apply_async()
         id = (shop.step(name) | shop.part(how="fail")).apply_async().id
         shop.stages(id, lambda found: found.state == "failure")
-    assert names(name="fetch") == (["shop.fetch"], ["shop.fetch"])
+    assert names(name="fetch") == (["shop.fetch"], [PART])
     assert names(name="*.pars*", state="Open") == (["shop.parse"], [])
-    assert names(name="part", state="failed") == ([], ["shop.parse"])
-    assert names(since=str(times[1])) == (["shop.parse"], ["shop.parse"])
+    assert names(name="part", state="failed") == ([], [PART])
+    assert names(since=str(times[1])) == (["shop.parse"], [PART])
     assert names(since=str(times[1]), name="fetch", state="open,failed") == ([], [])
     for invalid in ({"state": "running"}, {"state": ","}, {"since": "soon"}, {"name": " "}):
         with pytest.raises(ConfigError):
@@ -245,7 +244,7 @@ def test_failed_chord_has_the_name_that_it_had_while_open(
 def test_cli_and_http_api_list_same_workflows(single: Cluster, shop: Shop, idle: str) -> None:
     body = chord([shop.part(idle)], shop.app.signature("\x1b[2J"), app=shop.app).apply_async()
     text = CliRunner().invoke(cli, ["task", "workflows", "--url", shop.url]).output
-    assert body.parent.id in text and "0 of 1" in text and "\x1b" not in text
+    assert body.id in text and "0 of 1" in text and "\x1b" not in text
     status, answer = single.nodes[0].http(f"/workflows?vhost={shop.vhost}", 10)
     printed = CliRunner().invoke(cli, ["task", "workflows", "--json", "--url", shop.url]).output
     for shown in map(json.loads, (answer, printed)):
