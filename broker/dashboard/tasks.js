@@ -67,7 +67,7 @@ function OneTask({ id, vhost }) {
   const hasSucceeded = data?.state === "SUCCESS";
   const resultCard = html`<section class="card result">${hasSucceeded && result}</section>`;
   const workflow = html`<${Stages} asked=${stages} vhost=${vhost} now=${timeline.data?.now_ms ?? Date.now()} retry=${!isCanceled && (() => setDecision("workflow"))}>
-    ${status && html`<${WorkflowProgress} of=${status} cancel=${() => setDecision("cancel")} />`}
+    ${status && status.total !== 1 && html`<${WorkflowProgress} of=${status} cancel=${() => setDecision("cancel")} />`}
   <//>`;
   return html`
     <${Heading} title=${name || titleOf(timeline.data ?? {})}>

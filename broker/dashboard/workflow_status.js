@@ -36,7 +36,8 @@ export function CancelWorkflow({ id, vhost, close }) {
   const { isDone, seen, fault } = usePreview((signal) => revoke(id, true, signal));
   const shown = seen?.workflows[0];
   const work = async () => {
-    const { workflows, warnings, unfinalized } = await revoke(shown.id, false);
+    const { workflows, warnings, unconfirmed, unfinalized } = await revoke(shown.id, false);
+    if (unconfirmed.length) throw new Error(warnings.join(" ")); // the dialog stays open for another attempt
     const text = workflows.length ? "The workflow was canceled." : "Nothing was canceled, because the workflow has finished.";
     const others = workflows[0]?.others.length;
     const notes = [...warnings, ...(others ? [`Its steps have sent ${plural(others, "other workflow")}, which this does not cancel.`] : [])];
