@@ -181,7 +181,7 @@ def test_unconfirmed_cancellation_is_incomplete(shop, idle, task, monkeypatch):
 
 @pytest.mark.parametrize("verb", ["revoke", "dismiss"])
 def test_workflow_is_found_in_a_long_list(shop, task, idle, verb):
-    id, others = send(shop, "chord", idle).id, [str(uuid.uuid4()) for _ in range(50)]
+    id, others = send(shop, "chord", idle).id, [str(uuid.uuid4()) for _ in range(1100)]
     answer = task(verb, *others, id, "--yes", "--json")
     assert (answer.json["removed"], answer.json["not_found"]) == (2, others)
 

@@ -21,14 +21,13 @@ from broker.wire import queues as wire
 from broker.wire.access import Role
 from broker.wire.queues import LOST_OUTCOME, LOST_TASKS
 from broker.wire.tasks import TaskFilter, matches_task_name
-lazy from broker.actions.tasks.open_workflows import behind_ids
+lazy from broker.actions.tasks.open_workflows import behind_ids, named_in_queues
 lazy from broker.client import Client
 lazy from broker.client.queues.statuses import own_queues
 lazy from broker.client.session.checks import chunked
 lazy from broker.tasks.repair.kept import queues_of_unkept
 lazy from broker.tasks.repair.waiting_links import WaitingLinks
 lazy from broker.tasks.selection import Selection, messages_in
-lazy from broker.tasks.workflow.status import find_open_ids
 
 NAMES_SHOWN: Final = 5
 _SUCCESSORS: Final = "steps that will never run"
@@ -133,7 +132,8 @@ class DismissTasks(Action):
             return Plan(text, shown, cautions=_consequences(seen))
         if not seen.removed:
             text = "nothing to dismiss: these tasks have no waiting messages"
-            notes = (*_in_flight_lines(seen), *seen.warnings)
+            missing = [not_found_text(seen.not_found)] if seen.not_found else []
+            notes = (*_in_flight_lines(seen), *missing, *seen.warnings)
             return Plan(text, shown, is_noop=True, notes=notes, is_incomplete=seen.incomplete)
         text = f"dismiss {count_text(seen.removed, 'waiting message')}"
         return Plan(text, shown, cautions=_consequences(seen))
@@ -242,7 +242,7 @@ class DismissTasks(Action):
         in_flight = sum(map(len, client.find_tasks(chosen.task_ids).values()))
         warnings = list(seen.warnings)
         # A step may have finished meanwhile, and sent the next one.
-        if chosen.workflow_ids and (left := find_open_ids(client, chosen.workflow_ids)[0]):
+        if left := named_in_queues(client, chosen.workflow_ids)[0]:
             workflows = count_text(len(left), "workflow")
             warnings.append(f"steps are left in {workflows}; `raftmq task revoke` cancels one")
         incomplete = bool(in_flight or seen.not_found or warnings)

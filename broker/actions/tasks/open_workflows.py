@@ -4,7 +4,9 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from broker.client import Client
+from broker.client.session.checks import chunked
 from broker.tasks.search_progress import report_progress
+from broker.tasks.workflow.queues import LINKED_IDS_MAX
 from broker.tasks.workflow.status import IdKind, Workflow, find_open_ids, resolve_id
 from broker.text.formatting import count_text, excerpt
 
@@ -29,7 +31,7 @@ class OpenWorkflows(NamedTuple):
 
 def behind_ids(client: Client, ids: Sequence[str]) -> OpenWorkflows:
     """Return the workflows of the groups and the unsent last steps among IDs without a message."""
-    named, gaps = find_open_ids(client, ids) if ids else (set(), [])
+    named, gaps = named_in_queues(client, ids)
     found, inner = {}, []
     # That search can miss a step that is sent while it runs.
     candidates = [id for id in ids if id in named or len(ids) <= RESOLVED_MAX]
@@ -43,6 +45,13 @@ def behind_ids(client: Client, ids: Sequence[str]) -> OpenWorkflows:
         else:
             found[id] = each
     return OpenWorkflows(found, inner, gaps)
+
+
+def named_in_queues(client: Client, ids: Sequence[str]) -> tuple[set[str], list[str]]:
+    """Call `find_open_ids` for any number of IDs."""
+    answers = [find_open_ids(client, some) for some in chunked(ids, LINKED_IDS_MAX)]
+    gaps = dict.fromkeys(gap for _, some in answers for gap in some)
+    return {id for some, _ in answers for id in some}, list(gaps)
 
 
 def around_ids(client: Client, ids: Sequence[str]) -> OpenWorkflows:

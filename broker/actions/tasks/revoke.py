@@ -111,7 +111,7 @@ class RevokeTasks(Action):
                 raise NotFound(f"`raftmq task revoke` takes task IDs, not names. {hint}")
             text = "nothing to revoke: no queued or running task has these IDs or leads to them"
             is_incomplete = bool(targets.not_found or targets.warnings)
-            notes = tuple(targets.warnings)
+            notes = tuple(_left_lines(targets.not_found, targets.warnings))
             return Plan(text, shown, is_noop=True, notes=notes, is_incomplete=is_incomplete)
         changes, cautions = [], _left_lines(targets.not_found, targets.warnings)
         if seen.removed or seen.marked:
@@ -134,7 +134,8 @@ class RevokeTasks(Action):
             opened = behind_ids(client, absent)
             tasks = [id for id in ids if id not in opened.found]
             absent = [id for id in absent if id not in opened.found]
-        states, canceled = stored_states(client, absent), canceled_among(client, absent)
+        states = stored_states(client, absent)
+        canceled = canceled_among(client, absent) if absent else {}
         missing = [id for id in absent if states.get(id) != "REVOKED" and id not in canceled]
         workflows = [
             CanceledWorkflow(id, _names(each.waiting), _names(each.running))
