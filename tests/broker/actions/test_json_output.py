@@ -285,7 +285,9 @@ class Cluster:
         show=lambda key, cache: CachedView(cache=cache, key=key, shard=1, node="n1", version=1),
     )
     results = SimpleNamespace(
-        get=lambda key: b"{}", get_many=lambda keys: [], delete=lambda key: True
+        get=lambda key: None if key.startswith("raftmq-canceled-") else b"{}",
+        get_many=lambda keys: [],
+        delete=lambda key: True,
     )
     tasks = SimpleNamespace(
         _search_page=lambda *search: FoundTasks([], None),
@@ -393,6 +395,7 @@ def test_every_action_has_expected_json_keys() -> None:
     checked |= {"warning mute", "warning unmute", "warning muted"}  # test_mutes.py
     checked |= {"cluster resume"}  # test_paused_restore.py
     checked |= {"task purge-results"}  # test_full_store.py
+    checked |= {"task status"}  # test_workflow_commands.py
     checked |= {"task dismiss"}  # test_dismiss.py
     checked |= {"cluster unwatch-backups"}  # test_backup_record.py
     checked |= {"task erase"}  # test_erasure.py
