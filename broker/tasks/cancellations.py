@@ -1,5 +1,6 @@
 """Reads and extends the list of canceled workflows; see `broker.wire.cancellations`."""
 
+import logging
 import random
 import time
 from collections.abc import Iterable, Sequence
@@ -14,6 +15,9 @@ from broker.wire.cancellations import ENTRY, PAGE, Tail
 from broker.wire.task_ends import sanitize_name
 lazy from broker.client.client import Client
 
+logger = logging.getLogger(__name__)
+
+WARNED_SHARE: Final = 0.8
 BACKOFF_S: Final = 0.005
 BACKOFF_MAX_S: Final = 0.25
 """Longest pause after the first, and after any later write that another client has overtaken."""
@@ -99,11 +103,15 @@ def append_canceled(client: Client, ids: Sequence[str], deadline: float) -> int:
 
 def _store_page(client: Client, tail: Tail) -> None:
     page = tail.number // PAGE - 1
-    if client.results.get(f"{wire.PAGE_KEY}{page + 1 - wire.PAGES_MAX}") is not None:
+    ages = wire.PAGES_MAX, int(wire.PAGES_MAX * WARNED_SHARE)
+    is_full, is_near = client.results.get_many(f"{wire.PAGE_KEY}{page + 1 - age}" for age in ages)
+    limit = f"its limit of {wire.CANCELED_MAX:,} canceled workflows in 7 days"
+    if is_full:
         raise ResourceExhausted(
-            f"the virtual host has reached its limit of {wire.CANCELED_MAX:,} canceled workflows "
-            "in 7 days: revoke their tasks instead, or try again later"
+            f"the virtual host has reached {limit}: revoke their tasks instead, or try again later"
         )
+    if is_near:
+        logger.warning("virtual host %r is approaching %s", client.address.vhost, limit)
     newest_ms = int.from_bytes(max(at for _, at in ENTRY.iter_unpack(tail.entries)))
     if (ttl := newest_ms / 1000 + wire.KEEP_S - time.time()) > 1:
         client.results.put(f"{wire.PAGE_KEY}{page}", tail.entries, ttl=ttl)

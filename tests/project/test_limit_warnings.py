@@ -79,6 +79,7 @@ FULL_BY_DESIGN = {
 OWN_CHECK = {
     *("store_bytes_max", "memory_bytes_max"),
     "Automatic rebuilds of a damaged, outdated or full node",
+    "Canceled workflows per virtual host",  # only clients know its size, and they log a warning
     "Hung runs per worker",
     "Replaced threads of async tasks that are still stuck",  # further ones are reported as hung
 }

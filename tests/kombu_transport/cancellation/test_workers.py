@@ -57,13 +57,17 @@ def test_concurrent_clients_lose_no_cancellation(single, site):
     assert "audited" in [each["what"].get("id") for each in audit_log(single)]
 
 
-def test_list_rejects_entries_beyond_its_limit_until_old_ones_expire(site, monkeypatch):
+def test_list_rejects_entries_beyond_its_limit_until_old_ones_expire(site, monkeypatch, caplog):
     monkeypatch.setattr(wire, "PAGES_MAX", 2)
     append(site.client, map(str, range(2 * wire.PAGE)))
     with pytest.raises(ResourceExhausted):
         append(site.client, ["more"])
     site.client.results.delete(f"{wire.PAGE_KEY}0")
     append(site.client, ["more"])
+    monkeypatch.setattr(wire, "PAGES_MAX", 5)
+    caplog.clear()
+    append(site.client, map(str, range(3 * wire.PAGE)))
+    assert "approaching its limit" in caplog.text
     assert canceled_among(site.client, ["more"])
     monkeypatch.setattr(wire, "KEEP_S", 0)
     assert not canceled_among(site.client, ["more"])
