@@ -323,6 +323,9 @@ class Cluster:
     def find_tasks(self, ids: Iterable[str]) -> dict[str, list[Found]]:
         return {id: [] if id == "gone" else [Found("q", 7, "ready")] for id in ids}
 
+    def _find_linked(self, *search: Any) -> list[Any]:
+        return []
+
     def paused_tasks(self) -> list[Any]:
         return []
 
