@@ -15,7 +15,7 @@ export const useWorkflowStatus = (vhost, id, every) => useLive(id && pathOf(["ta
 /** of: a workflow's status. cancel: opens the dialog. */
 export function WorkflowProgress({ of: { state, done, total, is_finished }, cancel }) {
   return html`<div class="workflow-progress">
-    <${StateBadge} of=${state} />
+    <${StateBadge} of=${state}>${state.replace("_", " ")}<//>
     <progress aria-label="Workflow progress" max=${total || 1} value=${total ? done : 0}></progress>
     <span>${total === null ? plural(done, "step") : `${exact(done)} of ${plural(total, "step")}`} done</span>
     ${!is_finished && state !== "canceled" && html`<button class="danger" onClick=${cancel}>Cancel workflow…</button>`}

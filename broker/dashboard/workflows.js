@@ -57,7 +57,7 @@ function WorkflowList({ vhost, filters }) {
     { name: "Progress", cell: (each) => html`<${Progress} of=${each} />` },
     { name: "State", rank: 3, cell: (each) => html`<${StateBadge} of=${each.state} />` },
     { name: "Waiting for", wraps: true, cell: (each) => html`<bdi>${breakable(each.waits_for)}</bdi>` },
-    { name: "", cell: (each) => html`<button class="danger" aria-label=${`Cancel ${each.name || each.id}`} onClick=${() => setToCancel(each.workflow_id)}>Cancel…</button>` },
+    { name: "Actions", cell: (each) => html`<button class="danger" aria-label=${`Cancel ${each.name || each.id}`} onClick=${() => setToCancel(each.workflow_id)}>Cancel…</button>` },
   ];
   return html`<div class="story workflows">
     <${RequestStatus} fault=${fault} data=${data} />

@@ -50,7 +50,9 @@ def test_steps_that_did_not_run_succeed_after_retry(
     steps.get_by_role("listitem").last.get_by_text("succeeded").wait_for()
 
 
-@pytest.mark.parametrize("phone", [False, True], ids=["desktop", "phone"])
+@pytest.mark.parametrize(
+    "phone", [pytest.param(False, marks=pytest.mark.long), True], ids=["desktop", "phone"]
+)
 def test_cancel_button_cancels_only_the_workflow_in_its_dialog(
     open_page: Open,
     shop: Shop,  # noqa: F811  a fixture
@@ -86,6 +88,7 @@ def test_cancel_button_cancels_only_the_workflow_in_its_dialog(
     page = open_page(f"#/tasks?id={failure.task_id}&vhost={shop.vhost}", phone=phone)
     page.get_by_text("1 of 4 steps done").wait_for()
     assert page.get_by_role("button", name="Retry").count() == 2 and fits(page)
+    page.get_by_role("button", name="Cancel workflow…").scroll_into_view_if_needed()
     page.screenshot(path=pictures / f"workflow-progress-{phone}.png")
     page.get_by_role("button", name="Cancel workflow…").click()
     page.get_by_role("dialog").get_by_role("button", name="Cancel workflow").click()
