@@ -531,6 +531,9 @@ def test_http_deletes_moves_revokes_and_purges_messages(
         "not_found": [],
         "unfinalized": 0,
         "incomplete": False,
+        "workflows": [],
+        "unconfirmed": [],
+        "warnings": [],
     }
     status, told = http(node, "/tasks/revoke", {"task_ids": ids[1:3]})
     assert (status, told["removed"]) == (200, 2)

@@ -20,7 +20,7 @@ from broker.http import message_groups
 from broker.services.history import machine, statistics, views, workers
 from broker.services.queues import metrics
 from broker.tasks.lookup import history as history_lookup
-from broker.tasks.workflow import layout, tree
+from broker.tasks.workflow import layout, status, tree
 from broker.wire import failure_folding, keys, live_tasks, locks, queues, set_aside, tasks
 from broker.wire.running_tasks import REGISTERED_MAX
 from broker.wire.task_counts import TaskCounts, pack_page
@@ -47,6 +47,7 @@ LIMITS = {
     "/workers/gone": [workers.GONE_MAX, views.TASKS_SHOWN_MAX],
     "/tasks/{id}": [history_lookup.RUNS_MAX],
     "/tasks/{id}/story": [stories.LISTED_MAX],
+    "/tasks/{id}/status": [status.LISTED_MAX],
     "/tasks/{id}/stages": [
         layout.STAGES_MAX,
         tree.TREE_ROWS_MAX,
