@@ -7,7 +7,6 @@ rules for states and failures stay in `broker.tasks.workflow.status`.
 import math
 from collections.abc import Iterable
 from enum import IntEnum
-from itertools import islice
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -61,7 +60,7 @@ class Tracker:
     def __init__(self, id: str, now: float) -> None:
         self.id, self._recorded_id = id, sanitize_name(id)
         self.link_ids = frozenset([self._recorded_id])  #: its runs have or lead to one of these
-        self.open_ids: dict[str, None] = {}  #: the steps that have yet to end
+        self.open_ids: set[str] = set()  #: the steps that have yet to end
         self.due: Due | None = Due(Urgency.OUTDATED, now)
         self.not_before = now
         self._prompt_left = PROMPT_READINGS
@@ -101,7 +100,7 @@ class Tracker:
         if self._reading is None or self._reading.status != status:
             self._changed_at = now
         self._reading, self._running = reading, status.running
-        self.open_ids, self._succeeded = dict.fromkeys(sorted(reading.open_ids)), set()
+        self.open_ids, self._succeeded = set(reading.open_ids), set()
         self._completed_at = None
         self.not_before = now + min(PAUSE_PER_READING * cost_s, RECHECK_MAX_S)
         if status.state is WorkflowState.UNKNOWN:
@@ -117,7 +116,9 @@ class Tracker:
         for run in runs:
             self.add_run(run, now)
         is_stopping = self._is_canceled or status.state is WorkflowState.CANCELED
-        if status.gaps or is_stopping or not reading.open_ids:
+        # A merged call has no message, and gets its outcome without another run.
+        has_merged = any(line.message_id is None for line in reading.waiting)
+        if status.gaps or is_stopping or has_merged or not reading.open_ids:
             wait_s = min(max(RECHECK_S, (now - self._changed_at) / 2), RECHECK_MAX_S)
             self.request_reading(Urgency.OUTDATED, now + wait_s)
         self.request_reading(Urgency.ROUTINE, now + routine_s)
@@ -138,11 +139,13 @@ class Tracker:
         if run.state is not EndState.SUCCESS or run.has_message:
             self._request_unless_reading(Urgency.ENDING, now)
         elif id in self.open_ids:
-            del self.open_ids[id]
+            self.open_ids.remove(id)
             self._succeeded.add(id)
             if not self.open_ids:
                 self._complete(now)
-            elif id == self._recorded_id and not self._is_plain():
+            elif id == self._recorded_id and self._is_plain():
+                self.request_reading(Urgency.ROUTINE, now + RECHECK_S)  # unless the others follow
+            elif id == self._recorded_id:
                 self._request_unless_reading(Urgency.ENDING, now)
         elif reading is None or id not in reading.step_ids:
             if reading is None or reading.status.total is None:
@@ -180,7 +183,7 @@ class Tracker:
             self.request_reading(Urgency.ENDING, now)
 
     def note_stopped(self, task_id: str, now: float) -> None:
-        """Note that a step's message was revoked or removed, which a run may not show for long."""
+        """Note that a step was revoked on its worker, which records no run until it is free."""
         if task_id not in self._stopped:
             self._stopped.add(task_id)
             self.request_reading(Urgency.ENDING, now)
@@ -188,13 +191,6 @@ class Tracker:
     def set_running(self, steps: Iterable[RunningStep]) -> None:
         self._running = [step for step in steps if step.task_id in self.open_ids][:LISTED_MAX]
         self._has_started |= bool(self._running)
-
-    def next_open_ids(self, count: int) -> list[str]:
-        """Return some of `open_ids`, and the following ones on the next call."""
-        ids = list(islice(self.open_ids, count))
-        for id in ids:
-            self.open_ids[id] = self.open_ids.pop(id)
-        return ids
 
     # --- the status -----------------------------------------------------------------------
 

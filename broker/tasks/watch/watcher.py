@@ -1,8 +1,8 @@
 """Follows any number of workflows with two threads, which end when nothing is watched.
 
 The *feed* thread polls for finished runs and cancellations, with two requests for all workflows.
-The *reader* thread does what takes longer: it reads whole workflows, and checks their running and
-waiting steps. It is throttled, and a large workflow or a slow result backend delays only that.
+The *reader* thread does what takes longer: it reads whole workflows, and checks their running
+steps. It is throttled, and a large workflow or a slow result backend delays only that.
 """
 
 import threading
@@ -17,7 +17,6 @@ from weakref import WeakSet
 from msgspec.structs import replace
 
 from broker.client import Client
-from broker.client.queues.messages import Removed
 from broker.errors import (
     AccessRefused,
     ConfigError,
@@ -48,9 +47,7 @@ FEED_STEPS_MAX: Final = 20
 """Maximum number of requests for runs in one poll. The next poll continues from there."""
 STEPS_S: Final = 1.0
 STEPS_SHARE: Final = 0.08
-"""Shortest interval between checks of the unfinished steps, and their share of a core."""
-CHECKED_STEPS_MAX: Final = 1000
-"""Number of steps that one check looks up in the queues. Successive checks cover the others."""
+"""Shortest interval between checks of the running steps, and their share of a core."""
 READING_SHARE: Final = 0.1
 READING_BURST_S: Final = 2.0
 """The share of a core that readings may use, and how much of it can be saved up."""
@@ -101,7 +98,7 @@ class Watcher:
         self._cancellations = 0
         # The reader thread's state.
         self._credit_s, self._credited_at = READING_BURST_S, time.monotonic()
-        self._readings = self._checked = 0
+        self._readings = 0
 
     def add(self, id: str, listener: Listener) -> Watched | None:
         """Follow a workflow while `listener` exists. Return None if the watcher has closed."""
@@ -246,7 +243,7 @@ class Watcher:
     # --- the reader thread ----------------------------------------------------------------
 
     def _read(self) -> None:
-        """Check the unfinished steps, and read workflows until the next check is due."""
+        """Check the running steps, and read workflows until the next check is due."""
         started, cost = time.monotonic(), _start_meter(STEPS_COST_RATIO)
         if not self._problem:
             with suppress(RaftMQError):  # the feed thread reports it
@@ -313,7 +310,7 @@ class Watcher:
         self._credit_s = max(self._credit_s - cost(), -READING_DEBT_S)
 
     def _check_steps(self, client: Client) -> None:
-        """Update the running steps, and notice the waiting ones that have been removed."""
+        """Update the running steps, and notice the prefetched ones that have been revoked."""
         with self._lock:
             known = [each for each in self._watched.values() if each.tracker.open_ids]
         if not known:
@@ -323,7 +320,7 @@ class Watcher:
         lines: dict[Watched, list[TaskLine]] = {}
         with self._lock:
             for watched in known:
-                ids = sorted(watched.tracker.open_ids.keys() & place.keys(), key=place.__getitem__)
+                ids = sorted(place.keys() & watched.tracker.open_ids, key=place.__getitem__)
                 tasks = [on_workers[id] for id in ids]
                 running = (each for each in tasks if each.state == listed.RUNNING)
                 lines[watched] = list(map(_line_of, islice(running, LISTED_MAX)))
@@ -337,20 +334,6 @@ class Watcher:
             for watched, own in lines.items():
                 watched.tracker.set_running(steps[line.task_id] for line in own)
             self._publish(known)
-        self._check_waiting(client, known)
-
-    def _check_waiting(self, client: Client, known: list[Watched]) -> None:
-        first = self._checked % len(known)
-        some = (known[first:] + known[:first])[:CHECKED_STEPS_MAX]
-        self._checked = first + len(some)
-        with self._lock:
-            asked = {e: e.tracker.next_open_ids(CHECKED_STEPS_MAX // len(some)) for e in some}
-        places = client.trace_tasks({id for ids in asked.values() for id in ids})
-        with self._lock:
-            for watched, ids in asked.items():
-                for id in ids:
-                    if any(isinstance(place, Removed) for place in places[id]):
-                        watched.tracker.note_stopped(id, time.monotonic())
 
 
 def _start_meter(ratio: float) -> Callable[[], float]:

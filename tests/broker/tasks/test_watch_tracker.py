@@ -4,12 +4,14 @@ import time
 
 import pytest
 
+from broker.tasks.model.status import Status
 from broker.tasks.watch import tracker as module
 from broker.tasks.watch import watcher
 from broker.tasks.watch.tracker import Tracker, Urgency
 from broker.tasks.watch.updates import WorkflowUpdates
 from broker.tasks.workflow.status import IdKind, Workflow
 from broker.tasks.workflow.status_views import WorkflowState, WorkflowStatus
+from broker.tasks.workflow.views import TaskLine
 from broker.wire.run_feed import FollowedRun
 from broker.wire.task_ends import EndState
 
@@ -45,6 +47,13 @@ def test_step_counts_once_whether_or_not_reading_has_it(counted):
 def test_failure_during_reading_causes_another():
     tracker = read(Tracker("c", 0), "", during=[run("a", EndState.FAILURE)])
     assert tracker.due.urgency is Urgency.ENDING
+
+
+def test_workflow_with_merged_call_is_read_again_soon():
+    (tracker := Tracker("c", 0)).begin_reading()
+    merged = TaskLine(task_id="c", state=Status.QUEUED)
+    tracker.end_reading(reading("ab")._replace(waiting=(merged,)), 0, 0, 30)
+    assert tracker.due == (Urgency.OUTDATED, module.RECHECK_S)
 
 
 def test_retries_cause_no_reading():
