@@ -1,7 +1,7 @@
 """Keeps one workflow's status up to date between readings. Times are monotonic seconds.
 
-A step that succeeds only adds to `done`. Every other event is left to the next reading, so the
-rules for states and failures stay in `broker.tasks.workflow.status`.
+A step that succeeds only adds to `done`. Every other event causes another reading, so the
+rules for the final status stay in `broker.tasks.workflow.status`.
 """
 
 import math
@@ -15,12 +15,12 @@ from broker.tasks.workflow.status import LISTED_MAX, Workflow
 from broker.tasks.workflow.status_views import RunningStep, WorkflowState, WorkflowStatus
 from broker.tasks.workflow.views import UNLOCK
 from broker.wire.run_feed import FollowedRun
-from broker.wire.task_ends import EndState, sanitize_name
+from broker.wire.task_ends import FAILED, EndState, sanitize_name
 
 FIRST_STATUS_S: Final = 1.0
 """Time after which a workflow that still waits for its first reading gets a provisional status."""
 CONFIRM_S: Final = 0.4
-"""Time for which a reading may confirm that all steps have succeeded, before that is reported."""
+"""Time for which a reading may confirm an outcome that the events show, before it is reported."""
 RECHECK_S: Final = 0.5
 RECHECK_MAX_S: Final = 10.0
 """Shortest and longest interval between the readings of a status that can change without a run."""
@@ -72,6 +72,7 @@ class Tracker:
         self._during_reading: list[FollowedRun] | None = None
         self._created_at = self._changed_at = now
         self._completed_at: float | None = None
+        self._outcome: tuple[WorkflowState, float] | None = None  #: with the time of its event
         self._has_started = self._is_canceled = self._was_known = False
 
     # --- readings -------------------------------------------------------------------------
@@ -101,7 +102,7 @@ class Tracker:
             self._changed_at = now
         self._reading, self._running = reading, status.running
         self.open_ids, self._succeeded = set(reading.open_ids), set()
-        self._completed_at = None
+        self._completed_at = self._outcome = None
         self.not_before = now + min(PAUSE_PER_READING * cost_s, RECHECK_MAX_S)
         if status.state is WorkflowState.UNKNOWN:
             self.gives_up_at = min(
@@ -136,6 +137,10 @@ class Tracker:
         self._running = [step for step in self._running if step.task_id != id]
         if run.state is EndState.RETRY:
             return
+        if run.state in FAILED:
+            self._outcome = self._outcome or (WorkflowState.FAILED, now)
+        elif run.state is EndState.SUCCESS and id == self._recorded_id:
+            self._outcome = self._outcome or (WorkflowState.SUCCEEDED, now)
         if run.state is not EndState.SUCCESS or run.has_message:
             self._request_unless_reading(Urgency.ENDING, now)
         elif id in self.open_ids:
@@ -180,6 +185,7 @@ class Tracker:
     def note_canceled(self, now: float) -> None:
         if not self._is_canceled:
             self._is_canceled, self._changed_at, self._completed_at = True, now, None
+            self._outcome = self._outcome or (WorkflowState.CANCELED, now)
             self.request_reading(Urgency.ENDING, now)
 
     def note_stopped(self, task_id: str, now: float) -> None:
@@ -199,15 +205,23 @@ class Tracker:
         if self._reading is None:
             if now < self._created_at + FIRST_STATUS_S:
                 return None
-            state = WorkflowState.RUNNING if self._has_started else WorkflowState.UNKNOWN
+            state = self._advanced(WorkflowState.UNKNOWN, now)
             return WorkflowStatus(id=self.id, state=state, done=len(self._succeeded), gaps=[UNREAD])
         status = self._reading.status
         if status.is_finished:
             return status
-        done, state = status.done + len(self._succeeded), status.state
+        done = status.done + len(self._succeeded)
         if self._completed_at is not None and now >= self._completed_at + CONFIRM_S:
             state = WorkflowState.SUCCEEDED
             return replace(status, state=state, done=done, is_finished=True, running=[])
-        if state is WorkflowState.QUEUED and self._has_started:
-            state = WorkflowState.RUNNING
+        state = self._advanced(status.state, now)
         return replace(status, state=state, done=done, running=self._running)
+
+    def _advanced(self, state: WorkflowState, now: float) -> WorkflowState:
+        """Return the state that the events show, because busy nodes can delay a reading."""
+        if state not in (WorkflowState.UNKNOWN, WorkflowState.QUEUED, WorkflowState.RUNNING):
+            return state
+        if self._outcome is not None and now >= self._outcome[1] + CONFIRM_S:
+            return self._outcome[0]
+        is_doubted = state is WorkflowState.UNKNOWN and self._reading is not None
+        return WorkflowState.RUNNING if self._has_started and not is_doubted else state

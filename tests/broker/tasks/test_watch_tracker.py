@@ -83,6 +83,21 @@ def test_success_is_inferred_only_if_nothing_else_has_happened(event, position):
     assert tracker.status(module.CONFIRM_S).is_finished == (event is None)
 
 
+@pytest.mark.parametrize(
+    ("event", "state"),
+    [
+        (lambda tracker: tracker.add_run(run("a"), 0), "running"),
+        (lambda tracker: tracker.add_run(run("c"), 0), "succeeded"),
+        (lambda tracker: tracker.add_run(run("a", EndState.FAILURE), 0), "failed"),
+        (lambda tracker: tracker.note_canceled(0), "canceled"),
+    ],
+)
+def test_state_changes_before_delayed_reading(event, state):
+    for tracker in Tracker("c", 0), read(Tracker("c", 0), ""):
+        event(tracker)
+        assert (tracker.status(1).state, tracker.status(1).is_finished) == (state, False)
+
+
 def test_only_first_failures_bypass_throttle():
     tracker, prompt = Tracker("c", 0), []
     for _ in range(5):
