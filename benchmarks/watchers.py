@@ -6,8 +6,8 @@ This process queues the chains on three nodes, and starts an `async for` loop fo
 while, a worker with many threads runs them, and another process finishes unrelated tasks at a fixed
 rate. All that is first done without watching, and the nodes' CPU is the difference.
 
-A delay lasts from the return of a step's function until the loop has counted that step, or has
-ended in the case of the last step.
+A delay lasts from the return of a step's function until the loop has counted that step. For the
+last step, it lasts until the state is `succeeded`, and then until the loop has ended.
 """
 
 import argparse
@@ -51,6 +51,7 @@ class Scenario:
         self._given, self._cluster, self._is_watched = given, cluster, is_watched
         self._log = cluster.directory / "steps"
         self._seen: dict[tuple[int, int], float] = {}
+        self._ended: dict[int, float] = {}
         self._known: set[int] = set()
         self.cores: dict[str, tuple[float, float]] = {}  #: of this process and the nodes
         self.known_before = 0  #: number of totals that were known when the worker started
@@ -84,9 +85,11 @@ class Scenario:
         async for status in workflow(sender, id).watch():
             if status.total:
                 self._known.add(number)
-            counted = status.done if status.is_finished else min(status.done, self._given.steps - 1)
+            steps = self._given.steps
+            counted = steps if status.state == "succeeded" else min(status.done, steps - 1)
             for done in range(1, counted + 1):
                 self._seen.setdefault((number, done), time.time())
+        self._ended[number] = time.time()
 
     def _has_ended(self) -> bool:
         ended = self._log.read_bytes().count(b"\n") if self._log.exists() else 0
@@ -123,13 +126,17 @@ class Scenario:
                 unrelated.kill()
                 unrelated.join()
 
-    def delays(self, *, of_last: bool) -> list[float]:
-        """Return the sorted delays of the last steps, or of the others."""
-        return sorted(
-            self._seen[int(number), int(done)] - float(at)
-            for number, done, at in lines_of(self._log)
-            if (int(done) == self._given.steps) == of_last
-        )
+    def delays(self) -> list[list[float]]:
+        """Return the sorted delays of the earlier steps, the final states and the loops' ends."""
+        steps, states, ends = [], [], []
+        for number, done, at in lines_of(self._log):
+            delay = self._seen[int(number), int(done)] - float(at)
+            if int(done) < self._given.steps:
+                steps.append(delay)
+            else:
+                states.append(delay)
+                ends.append(self._ended[int(number)] - float(at))
+        return [sorted(each) for each in (steps, states, ends)]
 
 
 def _run(given: argparse.Namespace, *, is_watched: bool) -> tuple[Scenario, list[list[float]]]:
@@ -138,7 +145,7 @@ def _run(given: argparse.Namespace, *, is_watched: bool) -> tuple[Scenario, list
         quietly_running(Cluster(Path(name), shards=8)) as cluster,
     ):
         asyncio.run((scenario := Scenario(given, cluster, is_watched=is_watched)).run())
-        return scenario, [scenario.delays(of_last=each) for each in (False, True) if is_watched]
+        return scenario, scenario.delays() if is_watched else []
 
 
 def main() -> None:
@@ -156,7 +163,7 @@ def main() -> None:
     for phase, (own, nodes) in watched.cores.items():
         cores.append([phase, f"{own:.3f}", f"{nodes - plain.cores[phase][1]:.3f}"])
     times = [["Delay, s", "Median", "p99", "Maximum"]]
-    for name, found in zip(("Step", "End"), delays, strict=True):
+    for name, found in zip(("Step", "Final state", "End of loop"), delays, strict=True):
         shares = (0.5, 0.99, 1) if found else ()
         times.append([name, *(f"{found[round(at * (len(found) - 1))]:.2f}" for at in shares)])
     print(f"\nOn {blocks.machine()}:\n\n{blocks.markdown(cores)}\n\n{blocks.markdown(times)}\n")
