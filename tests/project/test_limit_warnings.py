@@ -52,6 +52,7 @@ PER_REQUEST = {
     "Task list",
     "Task stack",
     "Unique task ID",
+    "Workflows that a process watches",
     "`unknown_task_wait`",
 }
 BACKPRESSURE = {
