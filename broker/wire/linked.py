@@ -22,8 +22,8 @@ MESSAGES_MAX: Final = 1000
 BODY_BYTES_MAX: Final = 4096
 """Number of bytes of a message's body that a page includes."""
 UNREADABLE: Final = ""
-"""Stands for the ID of a later step that the node cannot read, as in a compressed message of a
-client before 0.6.0.
+"""Stands for the ID of a later step that the node cannot read, as in a compressed message whose
+properties do not list all of them.
 """
 
 
@@ -77,4 +77,5 @@ class LinkedPage(msgspec.Struct, frozen=True, array_like=True):
     messages: list[LinkedMessage]  #: by ascending ID
     next: Cursor | None  #: None: the shard has been searched
     unindexed: int  #: number of the virtual host's messages that the index has yet to reach
+    damaged: int  #: number of messages that were skipped because they are damaged on disk
     now_ms: int  #: by the cluster's clock

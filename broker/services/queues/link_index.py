@@ -20,6 +20,7 @@ from broker.core.shard.shard import Shard
 from broker.services.queues.machine import QueueMachine
 from broker.services.queues.named_ids import named_ids
 from broker.wire.linked import UNREADABLE
+from raftlog.store_errors import CorruptRecord
 
 STEP: Final = 2048
 """Maximum number of messages that one step examines."""
@@ -27,6 +28,8 @@ STEP_BYTES: Final = 4 << 20
 """Number of bytes after which a step reads no more messages."""
 BLOCK_MAX: Final = 32_768
 """Number of messages, and of entries, beyond which blocks are not merged."""
+ANY_VHOST: Final = ""
+"""Stands for the virtual host of a message that is damaged, or whose queue has been deleted."""
 
 _POSITION_BITS: Final = 32
 _POSITION_MASK: Final = (1 << _POSITION_BITS) - 1
@@ -34,9 +37,9 @@ _POSITION_MASK: Final = (1 << _POSITION_BITS) - 1
 
 def link_key(id: str, vhost: str) -> int:
     """Return the key of an ID, with zeros in place of a position."""
-    if id == UNREADABLE:  # even, so that no ID can be mistaken for it
-        return (crc32(vhost.encode()) & ~1) << _POSITION_BITS
-    return (crc32(id.encode()) | 1) << _POSITION_BITS
+    hash = crc32(f"{vhost}\0{id}".encode())
+    # Only the key of `UNREADABLE` is even, so that no ID can be mistaken for it.
+    return (hash & ~1 if id == UNREADABLE else hash | 1) << _POSITION_BITS
 
 
 @dataclass(slots=True)
@@ -89,15 +92,20 @@ def read_block(shard: Shard, after: int, until: int, most: int) -> Block:
     block.low, read_before, size = logged[0], shard.bytes_read, 0
     alive, entries = set(queues.ids_between(logged[0], logged[-1])), list[int]()
     for id in filter(alive.__contains__, logged):
-        message, vhost = shard.message(id, cache=False), ""
-        if links := named_ids(message.payload):
-            if UNREADABLE in links:
-                owners = filter(None, map(queues.view.queue, message.queues))
-                vhost = next((queue.vhost for queue in owners), "")
+        try:
+            message = shard.message(id, cache=False)
+            links, places = named_ids(message.payload), message.queues
+            size += len(message.payload)
+        except CorruptRecord:  # the scrubber reports corruption
+            links, places = {UNREADABLE}, ()
+        if links:
+            vhost = ANY_VHOST
+            for queue in filter(None, map(queues.view.queue, places)):
+                vhost = queue.vhost
+                break
             entries += [link_key(each, vhost) + len(block.ids) for each in links]
             block.ids.append(id)
         block.count += 1
-        size += len(message.payload)
         is_large = max(size, shard.bytes_read - read_before) >= STEP_BYTES
         if is_large or block.count + len(entries) // 4 >= most:
             block.high = id

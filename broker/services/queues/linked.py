@@ -1,8 +1,9 @@
 """Serves `FindLinked`, and decides when the leaders' link indexes grow and shrink."""
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import cache, partial
 from typing import Final
 
 from msgspec.structs import astuple, replace
@@ -13,7 +14,15 @@ from broker.core.sessions.queries import DeferredAnswer, View
 from broker.core.shard.shard import Shard
 from broker.errors import Code
 from broker.services.queues.dead_letters import MOVED
-from broker.services.queues.link_index import STEP, STEP_BYTES, LinkIndex, link_key, read_block
+from broker.services.queues.finalize.pending import PendingFinalizations
+from broker.services.queues.link_index import (
+    ANY_VHOST,
+    STEP,
+    STEP_BYTES,
+    LinkIndex,
+    link_key,
+    read_block,
+)
 from broker.services.queues.machine import QueueMachine
 from broker.wire import linked as wire
 from broker.wire import plans
@@ -22,6 +31,7 @@ from broker.wire.features import Release
 from broker.wire.pressure import MEMORY
 from broker.wire.queues import DEATHS, Ending, MessageState, Seen, removal_reason
 from broker.wire.task_ends import NAME_MAX
+from raftlog.store_errors import CorruptRecord
 
 BACKLOG_MIN: Final = 16_384
 """Number of unindexed messages that a node leaves for a search to index, which takes it 0.1 s."""
@@ -130,7 +140,7 @@ class LinkSearch:
         shard, index = led.shard, led.index
         number, after, until = astuple(question.cursor)
         until = min(until or last_id(shard.applied), last_id(shard.applied))
-        keys = {link_key(id, question.vhost) for id in question.ids}
+        keys = {link_key(id, vhost) for id in question.ids for vhost in (question.vhost, ANY_VHOST)}
         if after <= index.last and self._has_memory(GROWTH_RESERVES):
             index.extend(until, STEP)
         if after < index.last:
@@ -139,37 +149,59 @@ class LinkSearch:
             block = read_block(shard, after, until, STEP)
             ids, covered = block.find(keys, after, question.limit), block.high
         unindexed = self._count(shard, question.vhost, covered + 1, until)
-        messages, last = self._read(shard, question, ids)
+        messages, last, damaged = self._read(shard, question, ids)
         if len(ids) == question.limit or (ids and last < ids[-1]):
             following = wire.Cursor(number, last, until) if last < until else None
         else:
             following = wire.Cursor(number, covered, until) if unindexed else None
-        return wire.LinkedPage(messages, following, unindexed, self._cluster.unix_ms)
+        return wire.LinkedPage(messages, following, unindexed, damaged, self._cluster.unix_ms)
 
     def _count(self, shard: Shard, vhost: str, low: int, high: int) -> int:
         """Return the number of a virtual host's messages in a range that has any tasks."""
         view = shard.machine[QueueMachine].view
         if not view.task_keys.has_between(low, high):
             return 0
-        return sum(q.count_between(low, high) for q in view.all_queues() if q.vhost == vhost)
+        queues = [each for each in view.all_queues() if each.vhost == vhost]
+        count = sum(each.count_between(low, high) for each in queues)
+        count += sum(each.transfers.count_leaving(each.id, low, high) for each in queues)
+        return count + sum(
+            pending.count_between(low, high) + sum(low <= id <= high for id in pending.out)
+            for (owner, _), pending in view.pending_finalizations.items()
+            if owner == vhost
+        )
 
     def _read(
         self, shard: Shard, question: wire.LinkedQuestion, ids: list[int]
-    ) -> tuple[list[wire.LinkedMessage], int]:
-        """Read messages until the page is full. Return them, and the last ID that was examined."""
+    ) -> tuple[list[wire.LinkedMessage], int, int]:
+        """Read messages until the page is full.
+
+        Return them, the last ID that was examined, and the number of damaged messages.
+        """
+        if not ids:
+            return [], 0, 0
         found: list[wire.LinkedMessage] = []
         view, queue_by_id = shard.machine[QueueMachine].view, self._cluster.topology.queue_by_id
         size, read_max, id = 0, shard.bytes_read + STEP_BYTES, 0
-        entry = published_ms = 0
+        entry = published_ms = damaged = 0
+        heirs = cache(partial(view.queues_with, ids[0], ids[-1]))
+        pending = {
+            name: each
+            for (vhost, name), each in view.pending_finalizations.items()
+            if vhost == question.vhost and (each.out or each.count_between(ids[0], ids[-1]))
+        }
         for id in ids:
-            if (data := shard.read_encoded_command(id, cache=False)) is None:
+            try:
+                data = shard.read_encoded_command(id, cache=False)
+            except CorruptRecord:  # the scrubber reports corruption
+                data, damaged = None, damaged + 1
+            if data is None:
                 continue
             message = decode(data)
             assert isinstance(message, Enqueue), (shard.number, id)
             if id >> OFFSET_BITS != entry:  # the members of a group share a few log entries
                 entry, published_ms = id >> OFFSET_BITS, shard.machine.time_of(id)
-            if not (places := view.locate(id, message.queues)):
-                for each in self._removed(shard, question.vhost, id, message):
+            if not (places := view.locate(id, message.queues, heirs)):
+                for each in self._removed(shard, pending, id, message):
                     found.append(each)
                     size += len(each.payload)
             for queue, seen in places:
@@ -179,20 +211,19 @@ class LinkSearch:
                     size += len(found[-1].payload)
             if size >= question.bytes_max or shard.bytes_read >= read_max:
                 break
-        return found, id
+        return found, id, damaged
 
     def _removed(
-        self, shard: Shard, vhost: str, id: int, message: Enqueue
+        self, shard: Shard, pending: Mapping[str, PendingFinalizations], id: int, message: Enqueue
     ) -> Iterator[wire.LinkedMessage]:
         """Yield a message that was revoked, purged or merged, until it is in the task history."""
-        pending = shard.machine[QueueMachine].view.pending_finalizations
         records = list(map(self._cluster.topology.queue_by_id, message.queues))
-        names = [(each.vhost, each.name) for each in records if each is not None]
-        for key in names if all(records) else pending:  # a deleted queue has no record
-            if key[0] == vhost and key in pending and (ending := pending[key].ending_of(id)):
+        names = [each.name for each in records if each is not None]
+        for name in names if all(records) else pending:  # a deleted queue has no record
+            if name in pending and (ending := pending[name].ending_of(id)):
                 seen = Seen(id, MessageState.READY, 0, revoked=ending[0] != Ending.MERGED)
                 plain = replace(message, options=None)  # `Browse` does not show it
-                found = _describe(key[1], seen, plain, shard.machine.time_of(id))
+                found = _describe(name, seen, plain, shard.machine.time_of(id))
                 yield replace(found, removal=removal_reason(*ending))
 
 
@@ -204,7 +235,10 @@ def _describe(queue: str, seen: Seen, message: Enqueue, published_ms: int) -> wi
     elif len(payload) > 2 * wire.BODY_BYTES_MAX:
         content = p.content_of(payload)
         body_bytes, content.body = len(content.body), content.body[: wire.BODY_BYTES_MAX]
-        payload = p.encode_content(content)
+        try:
+            payload = p.encode_content(content)
+        except p.UNENCODABLE:  # its headers are nested too deeply
+            payload = b""
     return wire.LinkedMessage(
         queue,
         seen,

@@ -5,11 +5,12 @@ from typing import Any, Final
 
 import msgspec
 
+from broker.tasks.model.followers import EDGE_SIGNATURES
 from broker.tasks.model.links import FOLLOWERS, read_followers
 from broker.tasks.model.task_json import UNREADABLE as INVALID_JSON
 from broker.tasks.model.task_json import decode_task_json
 from broker.wire.linked import UNREADABLE
-from broker.wire.task_ends import NAME_MAX, sanitize_name
+from broker.wire.task_ends import NAME_MAX, Follower, sanitize_name
 
 SEARCHED_BYTES: Final = 64 << 10
 """Number of bytes of a body that are searched. They are its last, because the links come last."""
@@ -33,6 +34,7 @@ class _Headers(msgspec.Struct, gc=False):
     parent_id: Any = None
     group: Any = None
     compression: Any = None
+    argsrepr: msgspec.Raw = msgspec.Raw()
 
 
 class _Content(msgspec.Struct, array_like=True, gc=False):
@@ -57,14 +59,23 @@ def named_ids(payload: bytes) -> set[str]:
     ids = {
         sanitize_name(id)
         for id in (headers.root_id, headers.parent_id, headers.group)
-        if id and id != headers.id and type(id) in (str, int)
+        if type(id) in (str, int) and id and id != headers.id
     }
-    if headers.task == "celery.chord_unlock":  # its arguments are the group's ID and the body
-        start = content.body[:SEARCHED_BYTES]
-        ids.update(map(_unescape, _FIRST_ARGUMENT.findall(start) + _OPTION.findall(start)))
+    if headers.task == "celery.chord_unlock":
+        ids.update(_polled_steps(content))
     elif not content.body.endswith(_NO_LINKS):
         ids.update(_later_steps(content))
     return ids
+
+
+def _polled_steps(content: _Content) -> set[str]:
+    """Return the IDs in the arguments of `celery.chord_unlock`: a group, and its chord's body."""
+    start = content.body[:SEARCHED_BYTES]
+    if content.headers.compression:
+        return {UNREADABLE, *map(bytes.decode, _UUID.findall(content.headers.argsrepr)[:1])}
+    if content.properties.content_type != "application/json":
+        return set(map(bytes.decode, _UUID.findall(start)))
+    return set(map(_unescape, _FIRST_ARGUMENT.findall(start) + _OPTION.findall(start)))
 
 
 def _later_steps(content: _Content) -> set[str]:
@@ -80,9 +91,17 @@ def _later_steps(content: _Content) -> set[str]:
         ids.update(map(bytes.decode, _UUID.findall(end)))
     if (listed := read_followers({FOLLOWERS: content.properties.followers})) is not None:
         ids.update(id for each in listed for id in each.ids)
-        is_whole = True
+        is_whole |= _lists_all(listed, content.headers.group)
     ids.discard("")
     return ids if is_whole else ids | {UNREADABLE}
+
+
+def _lists_all(followers: tuple[Follower, ...], group: object) -> bool:
+    """Followers omit the middle of a long chain, and the members of groups and chord headers."""
+    entered = ["", group, *(each.group_id for each in followers if each.group_index >= 0)]
+    return len(followers) < 2 * EDGE_SIGNATURES and all(
+        each.task != "celery.group" and each.header_id in entered for each in followers
+    )
 
 
 def _unescape(text: bytes) -> str:

@@ -89,6 +89,11 @@ class PendingTransfers:
         parts = (pairs.firsts_between(low, high) for pairs in self._of_queues.values())
         found.extend(part for part in parts if part)
 
+    def count_leaving(self, queue: int, low: int, high: int) -> int:
+        """Return how many messages with ids in [low, high] are leaving this queue."""
+        pairs = self._of_queues.get(queue)
+        return 0 if pairs is None else pairs.count_between(low, high)
+
     def count_between(self, low: int, high: int) -> int:
         """Count the departing messages with ids in [low, high], once per source queue."""
         return sum(pairs.count_between(low, high) for pairs in self._of_queues.values())

@@ -234,13 +234,27 @@ class QueueStateView:
             )
         ]
 
-    def locate(self, id: int, published_to: Iterable[int]) -> list[tuple[int, Seen]]:
-        """Return the queues that have a message, ascending, and its state in each."""
+    def queues_with(self, low: int, high: int) -> list[int]:
+        """Return the queues that may have waiting, in-flight or marked messages in [low, high]."""
+        return [
+            queue.id
+            for queue in self._state.queues.values()
+            if queue.count_between(low, high)
+            or ((pending := queue.pending_finalizations) is not None and pending.marked)
+        ]
+
+    def locate(
+        self, id: int, published_to: Iterable[int], heirs: Callable[[], list[int]] | None = None
+    ) -> list[tuple[int, Seen]]:
+        """Return the queues that have a message, ascending, and its state in each.
+
+        If one of its queues has been deleted, look in `heirs`, or else in all queues.
+        """
         queues, places = self._state.queues, set(published_to)
         for queue in places:
             # A queue inherits the marked tasks of a deleted queue with the same name.
             if queue not in queues or queues[queue].retired:
-                places = set(queues)
+                places = {*heirs(), *(places & queues.keys())} if heirs else set(queues)
                 break
         return [
             (queue, seen)

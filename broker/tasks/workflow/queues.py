@@ -150,21 +150,18 @@ class QueueReader:
         messages show whether they belong to it.
         """
         has_opaque = False
-        for message in self._with_unreadable(self.linked([id])):
+        for message in self.linked([id]):
             is_listed = FOLLOWERS in message.properties
             if self._has_index or not is_listed:
                 message = self.with_full_body(message)
             yield message
             has_opaque |= not (is_listed or is_whole(message))
-        if has_opaque:
+        unreadable = self._search([UNREADABLE]) if self._has_index else iter(())
+        for message in map(self.with_full_body, islice(unreadable, UNREADABLE_MAX)):
+            yield message
+            has_opaque |= not is_whole(message)
+        if has_opaque or next(unreadable, None) is not None:
             self._note_missed("Some large or compressed messages were not searched.")
-
-    def _with_unreadable(self, messages: Iterable[MessageView]) -> Iterator[MessageView]:
-        yield from messages
-        if self._has_index:
-            yield from islice(unreadable := self._search([UNREADABLE]), UNREADABLE_MAX)
-            if next(unreadable, None) is not None:
-                self._note_missed("Some large or compressed messages were not searched.")
 
     def _search(self, ids: Sequence[str]) -> Iterator[MessageView]:
         cursors: list[Cursor] = []
@@ -191,6 +188,8 @@ class QueueReader:
 
     def _views(self, page: LinkedPage) -> Iterator[MessageView]:
         others: dict[str, list[int]] = {}
+        if page.damaged:
+            self._note_missed("The search skipped messages that are damaged on disk.")
         for found in page.messages:
             if (message := view_of(found, page.now_ms, PREVIEW)) is not None:
                 yield message

@@ -11,18 +11,20 @@ import pytest
 
 from broker import protocol as p
 from broker.errors import Code
-from broker.services.queues import link_index, linked
+from broker.services.queues import link_index, linked, state_view
 from broker.services.queues.named_ids import SEARCHED_BYTES, named_ids
 from broker.services.queues.service import QueueService
 from broker.tasks.model.links import link_summary
 from broker.wire.linked import IDS_MAX, UNREADABLE, Cursor, LinkedPage
 from broker.wire.pressure import MEMORY, Gauge
 from broker.wire.task_ends import sanitize_name
-from tests.broker.services.queues.clusters import ALONE, RemovalCluster
+from raftlog.store_errors import CorruptRecord, RecordLocation
+from tests.broker.services.queues.clusters import ALONE, RemovalCluster, message_id
 from tests.broker.three_nodes import service_of
 
 LAST = str(uuid4())
 PICKLE = {"content_type": "application/x-python-serialize"}
+UNLOCK = {"task": "celery.chord_unlock"}
 GZIP = {"compression": "application/x-gzip"}
 
 
@@ -48,14 +50,27 @@ NAMED = {
     "large and alone": ({}, {}, body(args=LARGE), set()),
     "unlock": (
         {},
-        {"task": "celery.chord_unlock"},
+        UNLOCK,
         body(args=["g", {"options": {"task_id": "b"}}]),
         {"g", "b"},
+    ),
+    "pickled unlock": (PICKLE, UNLOCK, pickle.dumps((("g", links(LAST)), {}, links())), {LAST}),
+    "compressed unlock": (
+        link_summary({}, links()),
+        GZIP | UNLOCK | {"argsrepr": f"('{LAST}', ...)"},
+        zlib.compress(body(args=[LAST, {}])),
+        {LAST, UNREADABLE},
     ),
     "pickle": (PICKLE, {}, pickle.dumps(((), {}, links(LAST))), {LAST}),
     "pickle alone": (PICKLE, {}, pickle.dumps(((LAST,), {}, links())), set()),
     "old compressed": ({}, GZIP | {"group": "g"}, zlib.compress(body("a")), {"g", UNREADABLE}),
     "compressed": (link_summary({}, links("a")), GZIP, zlib.compress(body("a")), {"a"}),
+    "compressed long chain": (
+        link_summary({}, links(*"abcdefg")),
+        GZIP,
+        zlib.compress(body(*"abcdefg")),
+        {*"abcefg", UNREADABLE},
+    ),
     "compressed alone": (link_summary({}, links()), GZIP, zlib.compress(ALONE), set()),
 }
 
@@ -203,6 +218,59 @@ def test_other_virtual_host_learns_nothing(shop):
     assert (page.messages, page.next, page.unindexed) == ([], None, 0)
     assert search(shop, UNREADABLE) == names(50)
     assert search(shop, "g", UNREADABLE, party=other) == []
+    assert step(shop, "g", party=other, limit=1)[0].next is None  # which would prove that it exists
+
+
+def test_colliding_key_reveals_no_message_of_other_virtual_host(shop, monkeypatch):
+    monkeypatch.setattr(link_index, "crc32", lambda data: 0)
+    shop.send(*names(5), group="g")
+    assert search(shop, "other") == names(5)
+    assert search(shop, "g", party=shop.cluster.worker(vhost="other", queues=())) == []
+
+
+@pytest.mark.parametrize("removal", [p.PurgeQueue, p.DeleteQueue])
+def test_removed_tasks_are_found_beyond_the_first_step(shop, removal):
+    shop.leave(shop.consumer())
+    shop.send(*names(50), group="g")
+    shop.ask(removal, "q")
+    assert search(shop, "g") == names(50)
+    assert search(shop, "g", party=shop.cluster.worker(vhost="other", queues=())) == []
+
+
+def test_tasks_of_deleted_queue_are_not_sought_in_every_queue(shop, monkeypatch):
+    for name in names(20):
+        shop.ask(p.DeclareQueue, name)
+    shop.send(*names(10), group="g")
+    shop.ask(p.DeleteQueue, "q")
+    asked = []
+    monkeypatch.setattr(state_view, "describe_message", lambda *args: asked.append(args))
+    assert search(shop, "g") == names(10) and len(asked) <= 10
+
+
+def test_damaged_message_is_reported_and_does_not_stop_the_node(shop, monkeypatch):
+    shop.send(*names(3), group="g")
+    shard, damaged = shop.cluster.leader_replica(1), message_id(shop, "1")
+    intact = type(shard).read_encoded_command
+
+    def read(self, id, **options):
+        if id == damaged:
+            raise CorruptRecord("data", RecordLocation("messages", 1, id), "wrong checksum")
+        return intact(self, id, **options)
+
+    monkeypatch.setattr(type(shard), "read_encoded_command", read)
+    wait_s(shop, 6)
+    (page,) = step(shop, "g", UNREADABLE)
+    assert (len(page.messages), page.damaged) == (2, 1)
+
+
+def test_large_message_with_deeply_nested_headers_is_left_to_browse(shop):
+    nested = json.loads("[" * 950 + "]" * 950)
+    headers = {"task": "t", "id": "deep", "group": "g", "nested": nested}
+    payload = msgspec.msgpack.encode([{}, headers, body(args=LARGE)])
+    shop.ann.send(p.Publish(shop.ann.next(), "", "q", False, 0, {"key": 1}, payload))
+    shop.cluster.settle()
+    (page,) = step(shop, "g")
+    assert [each.payload for each in page.messages] == [b""]
 
 
 def test_page_truncates_large_bodies_and_ends_at_its_size(shop, monkeypatch):
