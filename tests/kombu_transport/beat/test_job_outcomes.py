@@ -79,7 +79,7 @@ def test_failed_chord_warns_until_its_part_is_retried(shop, single, tmp_path, fo
         listed = CliRunner().invoke(cli, ["schedule", "list", "--url", shop.url]).stdout
         assert "failed in shop.part: KeyError" in listed and "succeeded" not in listed
         newest = ListWorkflows().act(shop.client).failed[0]
-        assert (newest.name, newest.step.task_id) == ("shop.send", warning.step_id)
+        assert (newest.name, newest.step.task_id) == ("shop.total", warning.step_id)
         if not force:  # once, because the node shares its response for some seconds
             doctor = CliRunner().invoke(cli, ["doctor", "--json", "--url", single.url])
             links = [each["link"] for each in json.loads(doctor.stdout)["findings"]]
