@@ -47,7 +47,7 @@ LIMITS = {
     "/workers/gone": [workers.GONE_MAX, views.TASKS_SHOWN_MAX],
     "/tasks/{id}": [history_lookup.RUNS_MAX],
     "/tasks/{id}/story": [stories.LISTED_MAX],
-    "/tasks/{id}/status": [status.LISTED_MAX],
+    "/tasks/{id}/status": [status.LISTED_MAX, status.LISTED_MAX],
     "/tasks/{id}/stages": [
         layout.STAGES_MAX,
         tree.TREE_ROWS_MAX,
