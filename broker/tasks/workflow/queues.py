@@ -51,12 +51,17 @@ BODIES_MAX: Final = 128 << 20
 """Maximum size of one whole body, and of all of them. Each counts as at least `PREVIEW_MAX`."""
 _FIRST_PAGE: Final = 20  #: many callers need only one message
 
+type Searches = dict[str, list[MessageView]]
+"""The results of complete searches by each of their IDs, for the next reader of one request."""
+
 
 class QueueReader:
     """Reads task messages from the queues of the client's virtual host."""
 
-    def __init__(self, client: Client, limits: SearchBudget) -> None:
-        self._client, self._limits = client, limits
+    def __init__(
+        self, client: Client, limits: SearchBudget, searches: Searches | None = None
+    ) -> None:
+        self._client, self._limits, self._searches = client, limits, searches
         self._key_waits = KeyWaits(client)
         self._around = StatusContext(client)
         self._having: dict[QueueContent, dict[str, QueueStatus]] = {}
@@ -126,6 +131,19 @@ class QueueReader:
         Unrelated messages can be among them, so the caller must check each.
         """
         wanted = list(dict.fromkeys(filter(None, map(sanitize_name, ids))))
+        if self._searches is None:
+            yield from self._linked(wanted)
+        elif len(wanted) == 1 and wanted[0] in self._searches:
+            yield from self._searches[wanted[0]]
+        else:
+            found: list[MessageView] = []
+            for message in self._linked(wanted):
+                found.append(message)
+                yield message
+            if self.is_complete and self._has_index:
+                self._searches |= dict.fromkeys(wanted, found)
+
+    def _linked(self, wanted: list[str]) -> Iterator[MessageView]:
         if len(wanted) > LINKED_IDS_MAX:
             self._note_missed(f"The queues were searched for only {LINKED_IDS_MAX:,} of the IDs.")
         seen: set[tuple[str, int]] = set()
