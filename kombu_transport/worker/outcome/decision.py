@@ -15,7 +15,7 @@ from billiard.exceptions import WorkerLostError
 from celery import states
 from celery.exceptions import TaskRevokedError
 
-from broker.wire.task_ends import EndState
+from broker.wire.task_ends import REPLACED_TEXT, EndState
 from kombu_transport.worker.outcome.facts import (
     CONTINUED,
     VALUE_LOST,
@@ -134,8 +134,10 @@ def _recover(facts: Facts) -> Decision[Plan]:
     if may_be_running:
         if (yield Read.ADOPT_RUN):
             return Plan(settle=Settle.ADOPTED)
-        if (end := (yield Read.RECENT_END)) is not None:
-            return _only_record(end, "" if end is EndState.SUCCESS else SEE_RESULT)
+        if (recent := (yield Read.RECENT_END)) is not None:
+            end, is_replaced = recent
+            note = REPLACED_TEXT if is_replaced else SEE_RESULT
+            return _only_record(end, "" if end is EndState.SUCCESS else note)
     claim = (yield from _read_claim(facts)) or (yield from _read_replacement(facts))
     if (claim is None or claim.needs_run) and (plan := (yield from _follow_result(facts))):
         return plan

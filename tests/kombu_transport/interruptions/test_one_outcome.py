@@ -9,6 +9,7 @@ from celery import chord
 
 from broker.actions.tasks.retry_many import ACTIONS
 from broker.client import TaskFilter
+from broker.tasks.workflow.status import read_status
 from broker.wire.queues import LOST_TASKS
 from kombu_transport.worker.outcome.late_runs import FINISHED_LATE
 from tests.kombu_transport.interruptions.app import LARGE_BYTES
@@ -190,10 +191,34 @@ def test_crash_around_retry_or_replacement_sends_it_once(site, moment, action, s
     app = site.start().producer()
     site.worker()
     (site.folder / f"crash-{moment}").write_text(f"{sent} process")
-    assert order(app, "then", "x", "", action).delay().get(timeout=WAIT_S) == f"after-{second}"
+    result = order(app, "then", "x", "", action).delay()
+    assert result.get(timeout=WAIT_S) == f"after-{second}"
     site.wait_drained()
     assert not (site.folder / f"crash-{moment}").exists()
     assert site.runs() == Counter(["x", second, f"after-{second}"])
+    wait_for_success(site, result, steps=3 if action == "replace" else 2)
+
+
+def wait_for_success(site, result, steps):
+    def summary():
+        status = read_status(site.client, result.id)
+        return status.state, status.done, status.total
+
+    eventually(lambda: summary() == ("succeeded", steps, steps), WAIT_S, "the workflow's status")
+
+
+def test_replacement_after_the_loss_of_the_session_counts_as_a_step(site):
+    """The worker finishes the run before it notices the loss, and then finalizes that message."""
+    app = site.start().producer()
+    worker = site.worker(pool="solo")
+    (session,) = eventually(lambda: site.sessions(worker), WAIT_S, "the worker's session")
+    result = call(app, "then", "x", "go", "replace").delay()
+    site.wait_for("x")
+    site.end_session(session["id"])
+    site.release("go")
+    site.wait_for("x-replacement")
+    site.wait_drained()
+    wait_for_success(site, result, steps=2)
 
 
 @pytest.mark.parametrize("join", ["link", "chain"])
