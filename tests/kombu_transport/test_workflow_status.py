@@ -209,6 +209,14 @@ def test_workflow_that_stops_without_an_error_is_finished(shop: Shop) -> None:
     assert finished(shop, revoked.id).state == "canceled"
 
 
+def test_all_steps_are_done_once_the_last_has_succeeded(shop: Shop) -> None:
+    """As when a step's process dies after it has sent the next one."""
+    id = (shop.part(how="fail") | shop.part()).apply_async().id
+    finished(shop, id)
+    shop.part().apply_async(task_id=id)
+    assert brief(finished(shop, id)) == ("succeeded", 2, 2, True)
+
+
 def test_long_chain_has_its_total_throughout(shop: Shop) -> None:
     ids = [f"long-{at}" for at in range(200)]
     chain(shop.part().set(task_id=id) for id in ids).apply_async()

@@ -208,6 +208,8 @@ class _Summary:
             state = _state_of(stored)
             failed = [stored] if state is WorkflowState.FAILED else []
             is_finished = state is WorkflowState.SUCCEEDED or not queue_gaps
+        if state is WorkflowState.SUCCEEDED:  # a step can be lost after it has sent the next one
+            done = sum(node.count for node in self._tasks)
         is_exact = is_named and not (queue_gaps or history_gaps)
         gaps = verdict.gaps
         if not (is_exact or gaps):
