@@ -12,6 +12,7 @@ up once, although it is checked wherever it has waited.
 import time
 from _thread import allocate_lock  # gevent and eventlet replace the one in `threading`
 from collections.abc import Iterable
+from copy import copy
 from mmap import mmap
 from typing import Any, Final
 from zlib import crc32
@@ -37,6 +38,7 @@ lazy from broker.wire.cancellations import (
 lazy from kombu_transport.url import address_of
 
 _CHECKED: Final = "raftmq_checked"  #: a message property
+_LINKS: Final = "raftmq_whole_links"  #: a request attribute
 _VHOST: Final = "_raftmq_vhost"  #: an application's attribute
 
 _writing: Final = allocate_lock()  #: workers in threads share the table
@@ -116,10 +118,18 @@ def is_canceled(app: Any, context: Any) -> bool:
     properties = context.properties
     if properties is None or properties.get(_CHECKED) == version:
         return False
-    if is_any_canceled(app, ids_led_to(context.id, context.group, vars(context))):
+    links = vars(context)
+    links = links | links[_LINKS] if _LINKS in links else links
+    if is_any_canceled(app, ids_led_to(context.id, context.group, links)):
         return True
     properties[_CHECKED] = version
     return False
+
+
+def keep_links(context: Any) -> None:
+    """Keep a request in its workflow, before its chain or chord is cut to report its outcome."""
+    if _LINKS not in (fields := vars(context)):
+        fields[_LINKS] = {"chain": copy(fields.get("chain")), "chord": fields.get("chord")}
 
 
 def may_be_canceled(context: Any) -> bool:

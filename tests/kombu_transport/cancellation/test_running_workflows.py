@@ -67,6 +67,20 @@ def test_step_that_fails_afterward_calls_no_errback_and_is_not_retried(site):
         retry_task(site.client, result.parent.id, Again(force=True, skip_errbacks=False), "test")
 
 
+@pytest.mark.parametrize("shape", ["chord", "ignored"])
+def test_failure_that_shortens_the_chain_calls_no_errback(site, shape):
+    first = site.with_errbacks(site.s("gated", "a", "raise", ignore_result=shape == "ignored"))
+    rest = site.s("step", "b")
+    if shape == "chord":
+        rest = chord([site.s("step", "x"), site.s("step", "y")], rest, app=site.app)
+    result = chain(first, rest).delay()
+    site.wait_for("a")
+    site.cancel(result)
+    site.open("a")
+    eventually(result.ready, WAIT_S, "the last step's state")
+    assert site.drained_events() == ["a", "a-canceled"]
+
+
 @pytest.mark.parametrize("shape", ["chord", "nested", "group", "header"])
 def test_waiting_and_prefetched_steps_never_start(site, shape):
     gates = [f"g{number}" for number in range(site.slots)]
