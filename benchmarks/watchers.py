@@ -2,9 +2,10 @@
 
     python -m benchmarks.watchers --workflows 10000 --steps 2 --unrelated 0
 
-This process queues the chains on three nodes, and starts an `async for` loop for each. After a
-while, a worker with many threads runs them, and another process finishes unrelated tasks at a fixed
-rate. All that is first done without watching, and the nodes' CPU is the difference.
+This process queues the chains on three nodes, and starts an `async for` loop for each. The start
+lasts until every loop has its total. After a while, a worker with many threads runs the chains, and
+another process finishes unrelated tasks at a fixed rate. All that is first done without watching,
+and the nodes' CPU is the difference.
 
 A delay lasts from the return of a step's function until the loop has counted that step. For the
 last step, it lasts until the state is `succeeded`, and then until the loop has ended.
@@ -54,7 +55,7 @@ class Scenario:
         self._ended: dict[int, float] = {}
         self._known: set[int] = set()
         self.cores: dict[str, tuple[float, float]] = {}  #: of this process and the nodes
-        self.known_before = 0  #: number of totals that were known when the worker started
+        self.seconds: dict[str, float] = {}
 
     async def run(self) -> None:
         given = self._given
@@ -62,11 +63,14 @@ class Scenario:
             with publish_together():
                 ids = [self._send(sender, number) for number in range(given.workflows)]
             watched = enumerate(ids if self._is_watched else ())
-            loops = [asyncio.create_task(self._watch(sender, *each)) for each in watched]
-            with self._measuring("queued"):
+            with self._measuring("Start"):
+                loops = [asyncio.create_task(self._watch(sender, *each)) for each in watched]
+                await asyncio.sleep(0 if loops else 1)
+                while len(self._known) < len(loops):  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
+            with self._measuring("Queued"):
                 await asyncio.sleep(given.queued)
-            self.known_before = len(self._known)
-            with self._working(), self._measuring("running"):
+            with self._working(), self._measuring("Running"):
                 while not self._has_ended():  # noqa: ASYNC110
                     await asyncio.sleep(1)
             await asyncio.gather(*loops)
@@ -105,6 +109,7 @@ class Scenario:
         yield
         seconds, own_s, nodes_s = (new - old for old, new in zip(before, read(), strict=True))
         self.cores[phase] = own_s / seconds, nodes_s / seconds
+        self.seconds[phase] = seconds
 
     @contextmanager
     def _working(self) -> Iterator[None]:
@@ -154,20 +159,20 @@ def main() -> None:
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--workflows", type=count, default=1000, help="default: %(default)s")
     parser.add_argument("--steps", type=count, default=4, help="per chain; default: %(default)s")
-    parser.add_argument("--queued", type=count, default=20, help="seconds before the worker starts")
+    parser.add_argument("--queued", type=count, default=10, help="seconds before the worker starts")
     parser.add_argument("--seconds", type=count, default=30, help="a chain's mean duration")
     parser.add_argument("--unrelated", type=int, default=2000, help="other tasks per second")
     given = parser.parse_args()
     (plain, _), (watched, delays) = _run(given, is_watched=False), _run(given, is_watched=True)
-    cores = [["Phase", "Watching process, cores", "Nodes, additional cores"]]
+    cores = [["Phase", "Seconds", "Watching process, cores", "Nodes, additional cores"]]
     for phase, (own, nodes) in watched.cores.items():
-        cores.append([phase, f"{own:.3f}", f"{nodes - plain.cores[phase][1]:.3f}"])
+        added = nodes - plain.cores[phase][1]
+        cores.append([phase, f"{watched.seconds[phase]:.1f}", f"{own:.2f}", f"{added:.2f}"])
     times = [["Delay, s", "Median", "p99", "Maximum"]]
     for name, found in zip(("Step", "Final state", "End of loop"), delays, strict=True):
         shares = (0.5, 0.99, 1) if found else ()
         times.append([name, *(f"{found[round(at * (len(found) - 1))]:.2f}" for at in shares)])
     print(f"\nOn {blocks.machine()}:\n\n{blocks.markdown(cores)}\n\n{blocks.markdown(times)}\n")
-    print(f"{watched.known_before:,} totals were known when the worker started.")
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
 import logging
 import random
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -31,6 +31,23 @@ class _Copy(NamedTuple):
     times: dict[bytes, tuple[bytes, ...]]  #: by hash
 
 
+class CanceledTimes(NamedTuple):
+    """The list as a client has read it."""
+
+    vhost: str
+    times: Mapping[bytes, tuple[bytes, ...]]
+
+    def among(self, ids: Iterable[str]) -> dict[str, int]:
+        """See `canceled_among`."""
+        oldest, found = wire.encode_time(time.time() - wire.KEEP_S), {}
+        for id in ids if self.times else ():
+            if recent := [
+                at for at in self.times.get(wire.id_hash(self.vhost, id), ()) if at > oldest
+            ]:
+                found[id] = int.from_bytes(min(recent))
+        return found
+
+
 _copies: Final[WeakKeyDictionary[Client, _Copy]] = WeakKeyDictionary()
 
 
@@ -44,12 +61,12 @@ def canceled_among(client: Client, ids: Iterable[str]) -> dict[str, int]:
 
     After a client's first call, this takes one small read.
     """
-    times, vhost = _updated_copy(client).times, client.address.vhost
-    oldest, found = wire.encode_time(time.time() - wire.KEEP_S), {}
-    for id in ids if times else ():
-        if recent := [at for at in times.get(wire.id_hash(vhost, id), ()) if at > oldest]:
-            found[id] = int.from_bytes(min(recent))
-    return found
+    return read_canceled(client).among(ids)
+
+
+def read_canceled(client: Client) -> CanceledTimes:
+    """Return the current list, for a caller that looks up IDs several times."""
+    return CanceledTimes(client.address.vhost, _updated_copy(client).times)
 
 
 def _updated_copy(client: Client) -> _Copy:

@@ -32,6 +32,8 @@ RECORDS_MAX: Final = 1000
 """Maximum number of tasks on a page."""
 ROOTS_MAX: Final = 1000
 """Maximum length of `TaskFilter.root_ids`."""
+ANY_OF_MAX: Final = 256
+"""Maximum length of `TaskFilter.any_of`."""
 
 FINE_MS: Final = 10_000
 COARSE_MS: Final = 300_000
@@ -72,6 +74,8 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Skip most runs that are not a failure, a later run of its ID or its retry; only a hint."""
     root_ids: tuple[str, ...] = ()
     """Skip most runs that have none of these roots, of which there can be 1,000; only a hint."""
+    any_of: tuple[str, ...] = ()
+    """Up to 256 recorded IDs, of which one must match as `task_id` or `leads_to`; since 0.6.0."""
 
 
 def matches_task_name(name: str, wanted: str) -> bool:

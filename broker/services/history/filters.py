@@ -84,14 +84,21 @@ class RowFilter:
         names = (wanted.worker, wanted.key, *ids)
         has_plain_cause = mask_random_ids(wanted.cause) != wanted.cause
         self.roots = RootFilter(wanted) if wanted.root_ids else None
+        self.any_of = frozenset(wanted.any_of)
+        self._any_prints = [fingerprint(id.encode()) for id in self.any_of]
         self.needs_rows = (
-            any(names) or bool(self._text or self.roots) or has_plain_cause or wanted.reruns
+            any(names)
+            or bool(self._text or self.roots or self.any_of)
+            or has_plain_cause
+            or wanted.reruns
         )
         """Whether rows must be decoded, because a block's summary is not enough to apply the
         filter.
         """
         self._prints = [fingerprint(name.encode()) for name in names if name]
-        self.needs_prints = bool(self._prints or self._text or wanted.cause or self.roots)
+        self.needs_prints = bool(
+            self._prints or self._text or wanted.cause or self.roots or self.any_of
+        )
         self._stored_cause = without_statuses(wanted.cause)
         self._cause_prints = [fingerprint(e.encode()) for e in (wanted.cause, self._stored_cause)]
         self._id_print = fingerprint(self._text.encode())
@@ -108,6 +115,8 @@ class RowFilter:
         if not all(map(has, self._prints)) or (self._wanted.reruns and not summary.has_reruns):
             return False
         if self.roots and not self.roots.may_match_block(summary, has):
+            return False
+        if self.any_of and not any(map(has, self._any_prints)):
             return False
         cause = self._stored_cause
         if (
@@ -154,8 +163,13 @@ class RowFilter:
                 wanted.leads_to in ("", end.group_id)
                 or any(wanted.leads_to in each.ids for each in end.followers)
             )
+            and (not self.any_of or self._has_any(end))
             and (not self._text or self._has_text(row))
         )
+
+    def _has_any(self, end: TaskEnd) -> bool:
+        later = (id for each in end.followers for id in each.ids)
+        return not self.any_of.isdisjoint(filter(None, (end.task_id, end.group_id, *later)))
 
     def _has_cause(self, row: EndedTask) -> bool:
         wanted, plain = self._wanted.cause, plain_cause_of(row.end)

@@ -135,6 +135,7 @@ class Search:
                 continue
             summary = known.get(history.ids[at]) or self._read_summary(at)
             self._units += 2 + len(summary.kinds) // 16 + len(summary.prints) // 4096
+            self._units += len(self._sieve.any_of) * (1 + len(summary.prints) // 4096)
             if self._sieve.roots:
                 self._units += self._sieve.roots.units(summary)
             if not summary.prints and self._sieve.needs_prints and may_be_in(summary):

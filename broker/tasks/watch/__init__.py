@@ -1,5 +1,5 @@
 """Follows many workflows at once, for `watch()`.
 
-Reading a workflow takes about ten requests, so `tracker` counts the runs that finish afterward, and
+Reading workflows takes several requests, so `tracker` counts the runs that finish afterward, and
 decides when another reading is needed. `watcher` has the threads, and `updates` the iterator.
 """

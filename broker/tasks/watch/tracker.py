@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from broker.tasks.workflow.status import LISTED_MAX, Workflow
 from broker.tasks.workflow.status_views import RunningStep, WorkflowState, WorkflowStatus
+from broker.tasks.workflow.step_batch import BATCH_TASKS_MAX
 from broker.tasks.workflow.views import UNLOCK
 from broker.wire.run_feed import FollowedRun
 from broker.wire.task_ends import FAILED, EndState, sanitize_name
@@ -36,6 +37,8 @@ The latter outlasts the gaps of a failover.
 """
 LINK_IDS_MAX: Final = 20
 """Maximum number of IDs by which a workflow's runs are followed."""
+BATCH_MAX: Final = 100
+"""Maximum number of workflows that are read together."""
 UNREAD: Final = "The workflow has not been read yet, so `done` may be too low."
 
 
@@ -63,6 +66,8 @@ class Tracker:
         self.open_ids: set[str] = set()  #: the steps that have yet to end
         self.due: Due | None = Due(Urgency.OUTDATED, now)
         self.not_before = now
+        self.batch_max = BATCH_MAX  #: the largest batch in which it is read
+        self._begun = Due(Urgency.OUTDATED, now)  #: the request behind the latest reading
         self._prompt_left = PROMPT_READINGS
         self.gives_up_at = math.inf  #: unless a reading determines the state by then
         self._reading: Workflow | None = None
@@ -87,8 +92,12 @@ class Tracker:
         return self.due is not None and self.due.urgency is Urgency.ENDING and self._prompt_left > 0
 
     def begin_reading(self) -> None:
-        self._prompt_left -= self.is_prompt
-        self.due, self._during_reading = None, []
+        self._begun, self.due, self._during_reading = self.due or self._begun, None, []
+
+    def postpone_reading(self, batch_size: int) -> None:
+        """Note that a batch has omitted the workflow, which keeps its place in the order."""
+        self._during_reading, self.batch_max = None, max(1, batch_size // 4)
+        self.request_reading(min(self._begun.urgency, Urgency.OUTDATED), self._begun.at)
 
     def fail_reading(self, now: float) -> None:
         self._during_reading, self.gives_up_at = None, math.inf
@@ -98,6 +107,8 @@ class Tracker:
         """Adopt a reading, which may include any of the runs that were reported during it."""
         runs, self._during_reading = self._during_reading or (), None
         status = reading.status
+        self._prompt_left -= self._begun.urgency is Urgency.ENDING
+        self.batch_max = max(1, BATCH_TASKS_MAX // (2 * len(reading.step_ids) + 1))
         if self._reading is None or self._reading.status != status:
             self._changed_at = now
         self._reading, self._running = reading, status.running

@@ -1,10 +1,11 @@
-"""Follows any number of workflows with two threads, which end when nothing is watched.
+"""Follows any number of workflows with three threads, which end when nothing is watched.
 
 The *feed* thread polls for finished runs and cancellations, with two requests for all workflows.
-The *reader* thread does what takes longer: it reads whole workflows, and checks their running
-steps. It is throttled, and a large workflow or a slow result backend delays only that.
+The *reader* thread reads whole workflows in batches, and the *steps* thread checks the running
+steps, which can wait for a result backend. Both are throttled, and neither delays the feed.
 """
 
+import heapq
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -32,9 +33,9 @@ from broker.tasks.cancellations import canceled_among, list_number
 from broker.tasks.model.status import Status
 from broker.tasks.task_list import views as listed
 from broker.tasks.task_list.on_workers import read_on_workers
-from broker.tasks.watch.tracker import Tracker, Urgency
+from broker.tasks.watch.tracker import BATCH_MAX, Tracker, Urgency
 from broker.tasks.workflow.own_progress import ReadResult, read_running
-from broker.tasks.workflow.status import LISTED_MAX, resolve_id
+from broker.tasks.workflow.status import LISTED_MAX, Workflow, resolve_ids
 from broker.tasks.workflow.status_views import RunningStep, WorkflowStatus
 from broker.tasks.workflow.views import TaskLine
 from broker.wire.live_tasks import REVOKED, LiveFilter
@@ -49,13 +50,15 @@ STEPS_S: Final = 1.0
 STEPS_SHARE: Final = 0.08
 """Shortest interval between checks of the running steps, and their share of a core."""
 READING_SHARE: Final = 0.1
-READING_BURST_S: Final = 2.0
+READING_BURST_S: Final = 5.0
 """The share of a core that readings may use, and how much of it can be saved up."""
 READING_DEBT_S: Final = 0.3
 """Limit on the overdraft, so that one slow reading does not suspend the others for long."""
-READING_COST_RATIO: Final = 12
-STEPS_COST_RATIO: Final = 3
-"""The nodes' CPU time for a reading and for a check, as a multiple of the reader thread's own."""
+BATCH_PAUSE_S: Final = 0.2
+"""Pause after a batch that has left no reading due, so that the next ones share their requests."""
+BATCH_COST_S: Final = 0.02
+COST_RATIO: Final = 3
+"""The nodes' CPU time for the requests of any batch, and the rest as a multiple of the thread's."""
 ROUTINE_S: Final = 30.0
 """Shortest interval between readings that only guard against a change that was not reported."""
 _PERMANENT: Final = (AccessRefused, ConfigError, InvalidArgument)
@@ -86,7 +89,7 @@ class Watcher:
         self._connect, self._read_result = connect, read_result
         self.is_closed = False
         self._lock = threading.Lock()  # never held during a request
-        self._has_work = threading.Event()
+        self._has_work, self._has_closed = threading.Event(), threading.Event()
         self._watched: dict[str, Watched] = {}
         self._has_threads = False
         self._problem = ""  #: why the last poll failed
@@ -98,7 +101,7 @@ class Watcher:
         self._cancellations = 0
         # The reader thread's state.
         self._credit_s, self._credited_at = READING_BURST_S, time.monotonic()
-        self._readings = 0
+        self._batches = 0
 
     def add(self, id: str, listener: Listener) -> Watched | None:
         """Follow a workflow while `listener` exists. Return None if the watcher has closed."""
@@ -124,6 +127,7 @@ class Watcher:
         try:
             daemon_thread(partial(self._repeat, self._poll), "raftmq-watch-feed").start()
             daemon_thread(partial(self._repeat, self._read), "raftmq-watch-reader").start()
+            daemon_thread(partial(self._repeat, self._check), "raftmq-watch-steps").start()
         except RuntimeError:
             self.is_closed = True
             raise
@@ -147,6 +151,7 @@ class Watcher:
                 for watched in list(self._watched.values()):
                     self._drop(watched, error)
             self._has_work.set()
+            self._has_closed.set()
 
     def _drop(self, watched: Watched, error: Exception | None = None) -> None:
         if self._watched.get(watched.tracker.id) is watched:
@@ -243,32 +248,29 @@ class Watcher:
     # --- the reader thread ----------------------------------------------------------------
 
     def _read(self) -> None:
-        """Check the running steps, and read workflows until the next check is due."""
-        started, cost = time.monotonic(), _start_meter(STEPS_COST_RATIO)
-        if not self._problem:
-            with suppress(RaftMQError):  # the feed thread reports it
-                self._check_steps(self._connect())
-        ends = started + min(max(STEPS_S, cost() / STEPS_SHARE), 10 * STEPS_S)
-        while not self.is_closed:
-            self._has_work.clear()
-            if (watched := self._take_due()) is not None:
-                self._read_workflow(watched)
-            else:
-                self._has_work.wait(min(ends - time.monotonic(), POLL_S))
-            if time.monotonic() >= ends:
-                break
+        self._has_work.clear()
+        batch, has_more = self._take_due()
+        if not batch:
+            self._has_work.wait(POLL_S)
+            return
+        cost = _start_meter(BATCH_COST_S)
+        self._read_batch(batch, cost)
+        self._credit_s = max(self._credit_s - cost(), -READING_DEBT_S)
+        if not has_more:
+            self._has_closed.wait(BATCH_PAUSE_S)
 
-    def _take_due(self) -> Watched | None:
-        """Begin the most urgent reading, if one is due and the throttle allows it."""
+    def _take_due(self) -> tuple[dict[str, Watched], bool]:
+        """Begin the most urgent readings that the throttle allows. Also return if more are due."""
         now = time.monotonic()
         earned_s, self._credited_at = (now - self._credited_at) * READING_SHARE, now
         self._credit_s = min(self._credit_s + earned_s, READING_BURST_S)
         if self._problem:
-            return None
-        # A routine reading leaves credit for the others. Every fourth ignores urgency, or else
-        # workflows whose steps keep failing would starve the new ones.
-        least = Urgency.ROUTINE if self._credit_s > READING_BURST_S / 2 else Urgency.OUTDATED
-        most = Urgency.OUTDATED if self._readings % 4 == 3 else Urgency.ENDING
+            return {}, False
+        # Routine readings leave the burst to the others. Every fourth batch ignores urgency, or
+        # else workflows whose steps keep failing would starve the new ones.
+        least = Urgency.ROUTINE if self._credit_s > 0.9 * READING_BURST_S else Urgency.OUTDATED
+        most = Urgency.OUTDATED if self._batches % 4 == 3 else Urgency.ENDING
+        batch: dict[str, Watched] = {}
         with self._lock:
             waiting = [
                 (max(due.urgency, most), due.at, id)
@@ -277,37 +279,55 @@ class Watcher:
                 if each.is_followed and each.tracker.not_before <= now
                 if self._credit_s > 0 or each.tracker.is_prompt
             ]
-            if not waiting:
-                return None
-            watched = self._watched[min(waiting)[2]]
-            watched.tracker.begin_reading()
-        self._readings += 1
-        return watched
+            size = BATCH_MAX if self._cursor else 1  # nodes without the feed have no batches
+            for _, _, id in heapq.nsmallest(size, waiting):
+                watched = self._watched[id]
+                if len(batch) < (smaller := min(size, watched.tracker.batch_max)):
+                    batch[id], size = watched, smaller
+                    watched.tracker.begin_reading()
+        self._batches += bool(batch)
+        return batch, len(waiting) > len(batch)
 
-    def _read_workflow(self, watched: Watched) -> None:
-        tracker, cost = watched.tracker, _start_meter(READING_COST_RATIO)
+    def _read_batch(self, batch: dict[str, Watched], cost: Callable[[], float]) -> None:
+        unread, error = dict(batch), None
         try:
-            reading = resolve_id(self._connect(), tracker.id, self._read_result)
-        except Exception as error:  # noqa: BLE001  passed on
-            with self._lock:
-                if isinstance(error, RaftMQError) and not isinstance(error, _PERMANENT):
+            for reading in resolve_ids(self._connect(), list(batch), self._read_result):
+                self._adopt(unread.pop(reading.status.id), reading, cost() / len(batch))
+        except Exception as raised:  # noqa: BLE001  passed on
+            error = raised
+        with self._lock:
+            for watched in unread.values():
+                if error is None or len(batch) > 1:  # smaller batches isolate the cause
+                    watched.tracker.postpone_reading(len(batch))
+                elif isinstance(error, RaftMQError) and not isinstance(error, _PERMANENT):
                     watched.problem = _outage_text(error)
-                    tracker.fail_reading(time.monotonic())
+                    watched.tracker.fail_reading(time.monotonic())
                 else:
                     self._drop(watched, error)
-        else:
-            with self._lock:
-                now, link_ids = time.monotonic(), tracker.link_ids
-                # Routine readings add up to at most one per second.
-                tracker.end_reading(reading, now, cost(), max(ROUTINE_S, len(self._watched)))
-                watched.problem = ""
-                if tracker.link_ids != link_ids:
-                    self._links = None
-                self._publish([watched])
-                if now >= tracker.gives_up_at:
-                    text = f"the state of workflow {tracker.id!r} has remained unknown."
-                    self._drop(watched, NotFound(" ".join([text, *reading.status.gaps])))
-        self._credit_s = max(self._credit_s - cost(), -READING_DEBT_S)
+
+    def _adopt(self, watched: Watched, reading: Workflow, cost_s: float) -> None:
+        with self._lock:
+            tracker = watched.tracker
+            now, link_ids = time.monotonic(), tracker.link_ids
+            # Routine readings add up to at most one per second.
+            tracker.end_reading(reading, now, cost_s, max(ROUTINE_S, len(self._watched)))
+            watched.problem = ""
+            if tracker.link_ids != link_ids:  # a poll that has started skips the new IDs' runs
+                watched.is_followed, self._links = not self._is_polling, None
+            self._publish([watched])
+            if now >= tracker.gives_up_at:
+                text = f"the state of workflow {tracker.id!r} has remained unknown."
+                self._drop(watched, NotFound(" ".join([text, *reading.status.gaps])))
+
+    # --- the steps thread -----------------------------------------------------------------
+
+    def _check(self) -> None:
+        started, cost = time.monotonic(), _start_meter(0)
+        if not self._problem:
+            with suppress(RaftMQError):  # the feed thread reports it
+                self._check_steps(self._connect())
+        interval_s = min(max(STEPS_S, cost() / STEPS_SHARE), 10 * STEPS_S)
+        self._has_closed.wait(max(STEPS_S / 2, started + interval_s - time.monotonic()))
 
     def _check_steps(self, client: Client) -> None:
         """Update the running steps, and notice the prefetched ones that have been revoked."""
@@ -336,13 +356,15 @@ class Watcher:
             self._publish(known)
 
 
-def _start_meter(ratio: float) -> Callable[[], float]:
+def _start_meter(fixed_s: float) -> Callable[[], float]:
     """Return a function that estimates the CPU time that this thread has caused since now.
 
     The elapsed time alone would count network latency, and waits for the GIL of a busy process.
     """
     started, used = time.monotonic(), time.thread_time()
-    return lambda: min(time.monotonic() - started, ratio * (time.thread_time() - used))
+    return lambda: min(
+        time.monotonic() - started, fixed_s + COST_RATIO * (time.thread_time() - used)
+    )
 
 
 def _wake(watched: Watched) -> None:

@@ -11,7 +11,7 @@ from broker.client import Client
 from broker.client.session.checks import KEY_BYTES_MAX, chunked, decode_or_none
 from broker.client.tasks.gaps import find_gap
 from broker.errors import PreconditionFailed
-from broker.tasks.cancellations import canceled_among
+from broker.tasks.cancellations import CanceledTimes, read_canceled
 from broker.tasks.gap_notes import missing_runs_text
 from broker.tasks.model.chord_keys import CHORD_KEY
 from broker.tasks.model.links import UNKNOWN_LINKS, Links, read_links
@@ -30,7 +30,7 @@ from broker.tasks.workflow.traces import (
 )
 from broker.tasks.workflow.views import TaskLine
 from broker.wire.task_ends import RESULT_KEY, RETRIABLE, sanitize_name
-from broker.wire.tasks import GoneWorker, TaskFilter
+from broker.wire.tasks import GoneWorker, HistorySize, TaskFilter
 
 SEARCH_S: Final = 1.5
 """Time limit for one search."""
@@ -75,9 +75,11 @@ class FoundRuns(NamedTuple):
 class HistoryReader:
     """Reads finished runs, stored results and disconnected workers from the cluster."""
 
-    def __init__(self, client: Client, limits: SearchBudget) -> None:
+    def __init__(
+        self, client: Client, limits: SearchBudget, size: HistorySize | None = None
+    ) -> None:
         self._client, self.limits = client, limits
-        size = client.tasks.size()
+        size = size or client.tasks.size()
         self.is_kept, self.oldest_ms = size.keep_ms > 0, size.oldest_ms
         self._size = size
         if not self.is_kept:
@@ -176,7 +178,12 @@ def read_failure(client: Client, line: TaskLine) -> Failure | None:
 
 
 def read_graph(
-    client: Client, traces: Sequence[Trace], sizes: Mapping[str, int], *, is_changing: bool = False
+    client: Client,
+    traces: Sequence[Trace],
+    sizes: Mapping[str, int],
+    *,
+    is_changing: bool = False,
+    canceled: CanceledTimes | None = None,
 ) -> Graph:
     """Return the graph of these traces, with the outcomes that only the result store has."""
     graph = Graph(traces, sizes, is_changing=is_changing)
@@ -184,7 +191,7 @@ def read_graph(
     if completed := completed_ids(client, latest_ended(unsuccessful), traces):
         graph.close()
         graph = Graph(traces, sizes, is_changing=is_changing, completed=completed)
-    graph.cancel(canceled_among(client, (node.id for node in graph.nodes)))
+    graph.cancel((canceled or read_canceled(client)).among(node.id for node in graph.nodes))
     return graph
 
 

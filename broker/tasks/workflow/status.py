@@ -4,9 +4,10 @@ A workflow is the task or group with the ID, and every task that leads to it. Th
 its stages, which have all tasks with the same root.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import closing
 from enum import Enum
+from itertools import islice
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -22,7 +23,8 @@ from broker.tasks.workflow.own_progress import ReadResult, read_outcome, read_ru
 from broker.tasks.workflow.queues import QueueReader
 from broker.tasks.workflow.stage_views import VerdictState
 from broker.tasks.workflow.status_views import StepFailure, WorkflowState, WorkflowStatus
-from broker.tasks.workflow.step_reader import BUDGET_S, StepReader, later_ids
+from broker.tasks.workflow.step_batch import later_ids, read_batch
+from broker.tasks.workflow.step_reader import BUDGET_S, StepReader
 from broker.tasks.workflow.traces import attention_key, trace_of_message
 from broker.tasks.workflow.verdict import Verdict
 from broker.tasks.workflow.views import TaskLine
@@ -81,20 +83,48 @@ def resolve_id(client: Client, id: str, read_result: ReadResult | None = None) -
     Raises:
         AccessRefused: The user lacks the app role.
     """
-    reader = StepReader(client, id, read_result)
-    may_lack_steps = False
+    return next(resolve_ids(client, [id], read_result))
+
+
+def resolve_ids(
+    client: Client, ids: Iterable[str], read_result: ReadResult | None = None
+) -> Iterator[Workflow]:
+    """Yield `resolve_id` of up to `ANY_OF_MAX` IDs in any order, with about as few requests.
+
+    Of several IDs, the remaining ones are omitted if a search has a gap or finds too many tasks.
+    """
+    size = client.tasks.size()
+    readers = {id: StepReader(client, id, read_result, size) for id in ids}
+    thorough: set[str] = set()
     for left in reversed(range(ROUNDS_MAX)):
-        reader.read_round(is_thorough=may_lack_steps)
-        with closing(reader.build_graph()) as graph:
-            target = graph.find(reader.id)
-            steps = graph.leading_to(target) if target else []
-            if reader.is_stable or not left or _is_conclusive(graph, steps):
-                found = _Summary(client, id, reader, graph, steps, read_result).workflow()
-                break
-            may_lack_steps = _may_lack_steps(graph, steps) and not _is_active(steps)
-    started = sorted(found.running, key=lambda line: line.begun_ms or 0)[:LISTED_MAX]
-    running = read_running(client, started, read_result)
-    return found._replace(status=replace(found.status, running=running), link_ids=reader.link_ids)
+        parts = None
+        if len(plain := readers.keys() - thorough) > 1:
+            parts = read_batch(client, plain, size, min(readers[id].since_ms for id in plain))
+            if parts is None:
+                return
+        found: list[Workflow] = []
+        for id, reader in list(readers.items()):
+            reader.read_round(parts.get(reader.id) if parts else None, is_thorough=id in thorough)
+            with closing(reader.build_graph()) as graph:
+                target = graph.find(reader.id)
+                steps = graph.leading_to(target) if target else []
+                if reader.is_stable or not left or _is_conclusive(graph, steps):
+                    workflow = _Summary(client, id, reader, graph, steps, read_result).workflow()
+                    found.append(workflow._replace(link_ids=readers.pop(id).link_ids))
+                elif _may_lack_steps(graph, steps) and not _is_active(steps):
+                    thorough.add(id)
+                else:
+                    thorough.discard(id)
+        yield from _with_own_progress(client, found, read_result)
+
+
+def _with_own_progress(
+    client: Client, found: list[Workflow], read_result: ReadResult | None
+) -> Iterator[Workflow]:
+    started = [sorted(e.running, key=lambda line: line.begun_ms or 0)[:LISTED_MAX] for e in found]
+    steps = iter(read_running(client, [line for own in started for line in own], read_result))
+    for each, own in zip(found, started, strict=True):
+        yield each._replace(status=replace(each.status, running=list(islice(steps, len(own)))))
 
 
 def _is_conclusive(graph: Graph, steps: list[Node]) -> bool:

@@ -10,24 +10,20 @@ finished too, which is why a reading is only *stable* once a further round finds
 """
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
 
 from broker.client import Client
-from broker.client.queues.messages import Removed
 from broker.client.session.checks import chunked
-from broker.errors import NotFound
 from broker.tasks.model.links import FOLLOWERS
 from broker.tasks.model.progress import is_republished
-from broker.tasks.model.status import SLACK_MS, Status, removal_evidence
-from broker.tasks.model.workflows import ids_led_to
+from broker.tasks.model.status import SLACK_MS, Status
 from broker.tasks.repair.kept import note_id
 from broker.tasks.repair.retry import read_retry_notes
 from broker.tasks.repair.retry_message import retry_id
-from broker.tasks.selection import messages_by_id
 from broker.tasks.status_context import StatusContext
 from broker.tasks.workflow.graph import Graph, members_group_id
 from broker.tasks.workflow.history import (
@@ -41,11 +37,12 @@ from broker.tasks.workflow.history import (
 from broker.tasks.workflow.own_progress import ReadResult, read_outcome
 from broker.tasks.workflow.queues import QueueReader
 from broker.tasks.workflow.stage_views import STOPPING
+from broker.tasks.workflow.step_batch import BatchPart, MessageTracer, Traced, later_ids
 from broker.tasks.workflow.traces import Trace, age_key, is_replaced, trace_of_message
 from broker.tasks.workflow.views import UNLOCK, TaskLine
-from broker.wire.queues import PREVIEW_MAX, MessageView, removal_reason
+from broker.wire.queues import MessageView
 from broker.wire.task_ends import sanitize_name
-from broker.wire.tasks import ROOTS_MAX, TaskFilter
+from broker.wire.tasks import ROOTS_MAX, HistorySize, TaskFilter
 
 BUDGET_S: Final = 30.0
 """Time after which no further search starts."""
@@ -60,17 +57,19 @@ RECENT_MS: Final = 3_600_000
 class StepReader:
     """Reads the steps of one workflow, in as many rounds as the caller needs."""
 
-    def __init__(self, client: Client, id: str, read_result: ReadResult | None) -> None:
+    def __init__(
+        self, client: Client, id: str, read_result: ReadResult | None, size: HistorySize
+    ) -> None:
         self._client, self._full_id, self.id = client, id, sanitize_name(id)
         self._read_result = read_result
         self._limits = SearchBudget(BUDGET_S)
-        self._past = HistoryReader(client, self._limits)
-        self._around = StatusContext(client)
+        self._past = HistoryReader(client, self._limits, size)
         self._missed = SearchBudget(BUDGET_S)
         self._now = QueueReader(client, self._missed)
-        self._linked: dict[object, Trace] = {}  #: a message of each kind that was read in full
+        self._tracer = MessageTracer(client, self._now)
+        self._part: BatchPart | None = None  #: what this round need not request for the ID
         self._runs: dict[object, Trace] = {}
-        self._messages: dict[tuple[str, int], Trace] = {}
+        self._messages: Traced = {}
         self._ids = {self.id: None}  #: the tasks with these IDs, or that lead to them, are read
         self._headers: set[str] = set()  #: their members are steps, even if they are unreadable
         self._searched: dict[TaskFilter, int] = {}  #: with the time of the newest run found
@@ -102,17 +101,24 @@ class StepReader:
         messages = self._messages.values()
         return [*earlier, *(t for t in messages if t.line.task or t.line.task_id not in removed)]
 
-    def read_round(self, *, is_thorough: bool) -> None:
+    @property
+    def since_ms(self) -> int:
+        """The time from which a batch must have the runs."""
+        return max(0, self._recent_ms - SLACK_MS)
+
+    def read_round(self, part: BatchPart | None, *, is_thorough: bool) -> None:
         """Read the messages again, and the runs that have finished since the last round.
 
         Args:
+            part: From a batch that was read after the last round.
             is_thorough: Also read the messages whose later steps the nodes cannot index.
         """
         self._messages.clear()
         self._asked.clear()
         was_polled, self._is_new, self.is_polled = self.is_polled, False, False
         self._missed.gaps.clear()
-        self._around, asked = StatusContext(self._client), -1
+        self._part = part if len(self._ids) == 1 and not is_thorough else None
+        self._tracer.around, asked = StatusContext(self._client), -1
         while asked < len(self._asked):
             asked = len(self._asked)
             self._read_own()
@@ -130,7 +136,8 @@ class StepReader:
     def build_graph(self) -> Graph:
         traces, is_changing = self.traces, self.is_polled or not self.is_stable
         sizes = self._past.chord_sizes(traces) if self.queue_gaps else {}
-        return read_graph(self._client, traces, sizes, is_changing=is_changing)
+        canceled = self._part.canceled if self._part else None
+        return read_graph(self._client, traces, sizes, is_changing=is_changing, canceled=canceled)
 
     def history_gaps(self, steps: Iterable[TaskLine]) -> list[str]:
         """Return why runs may have been missed, given the steps that were found."""
@@ -145,12 +152,19 @@ class StepReader:
 
     def _read_own(self) -> None:
         ids = self._unasked("own", self._ids)
-        self._messages |= self._find_messages(ids)
+        if self._part and self.id in ids:
+            ids.remove(self.id)
+            self._messages |= self._part.own
+        self._messages |= self._tracer.find(self._full_id if id == self.id else id for id in ids)
         self._search(TaskFilter(task_id=id) for id in islice(self._ids, SEARCHED_MAX))
 
     def _read_leading(self, is_thorough: bool) -> None:
         ids = self._unasked("leading", () if self._is_lone_task() else self._ids)
-        if is_thorough and self.id in ids:
+        if self._part and self.id in ids:
+            ids.remove(self.id)
+            for message, trace in self._part.linked:
+                self._add_linked(message, trace)
+        elif is_thorough and self.id in ids:
             ids.remove(self.id)
             for message in self._now.leading_to(self.id):
                 self._add_linked(message)
@@ -171,13 +185,15 @@ class StepReader:
         )
         return bool(traces) and is_own and len(self._ids) == 1
 
-    def _add_linked(self, message: MessageView) -> None:
+    def _add_linked(self, message: MessageView, trace: Trace | None = None) -> None:
         """Add a message unless it only has a wanted ID as its parent, root or argument."""
         if message.task == UNLOCK:
-            is_live = trace_of_message(message, self._around).line.state not in STOPPING
+            is_live = (
+                trace or trace_of_message(message, self._tracer.around)
+            ).line.state not in STOPPING
             self.is_polled |= is_live and self.id in self._now.with_full_body(message).body
             return
-        trace, ids = self._trace(message), self._ids.keys()
+        trace, ids = trace or self._tracer.trace(message), self._ids.keys()
         is_named = trace.line.group_id in self._headers or not ids.isdisjoint(trace.ids)
         if is_named or not ids.isdisjoint(later_ids(trace)):
             self._messages[message.queue, message.id] = trace
@@ -186,39 +202,15 @@ class StepReader:
         elif trace.links is None and FOLLOWERS not in message.properties:
             self._missed.note_gap("Some messages were not searched, because they are not JSON.")
 
-    def _trace(self, message: MessageView) -> Trace:
-        """Read a truncated message in full, but only one member of a group, which share links."""
-        trace = trace_of_message(message, self._around)
-        if trace.links is not None or message.properties.get(FOLLOWERS) == "[]":
-            return trace
-        is_member = trace.line.group_index is not None
-        kind = trace.followers or (trace.line.group_id if is_member else trace.line.task_id)
-        if kind not in self._linked:
-            self._linked[kind] = trace_of_message(self._now.with_full_body(message), self._around)
-        whole = self._linked[kind]
-        return trace._replace(followers=whole.followers, links=whole.links)
-
-    def _find_messages(self, ids: list[str]) -> Iterator[tuple[tuple[str, int], Trace]]:
-        full_ids = (self._full_id if id == self.id else id for id in ids)
-        queues: dict[str, list[int]] = {}
-        for id, places in self._client.trace_tasks(full_ids).items():
-            for place in places:
-                if isinstance(place, Removed):
-                    yield (place.queue, place.id), _trace_of_removal(sanitize_name(id), place)
-                else:
-                    queues.setdefault(place.queue, []).append(place.id)
-        for queue, found in queues.items():
-            try:
-                messages = list(messages_by_id(self._client, queue, found, PREVIEW_MAX))
-            except NotFound:  # the queue was deleted meanwhile
-                continue
-            yield from (((queue, each.id), self._trace(each)) for each in messages)
-
     def _search(self, filters: Iterable[TaskFilter]) -> None:
         for wanted in self._unasked("runs", filters):
             self._is_new |= wanted not in self._searched
             newest_ms = self._searched.setdefault(wanted, wanted.since_ms or self._recent_ms)
-            runs = self._read_runs(replace(wanted, since_ms=max(0, newest_ms - SLACK_MS)))
+            if self._part and self.id in (wanted.task_id, wanted.leads_to):
+                for run in (runs := self._part.runs):
+                    self._add_run(run)
+            else:
+                runs = self._read_runs(replace(wanted, since_ms=max(0, newest_ms - SLACK_MS)))
             self._searched[wanted] = max([newest_ms, *(run.evidence.at_ms for run in runs)])
 
     def _read_older(self) -> None:
@@ -285,7 +277,7 @@ class StepReader:
             return
         self._checked.add(id)
         self._parents_left -= 1
-        found = [trace for _, trace in self._find_messages([id])]
+        found = [trace for _, trace in self._tracer.find([self._full_id if id == self.id else id])]
         found = found or self._past.runs(TaskFilter(task_id=id), 1).traces
         self._has_lost_parent |= not found
         for parent in found:
@@ -317,11 +309,6 @@ class StepReader:
                     self._want([note.task_id])
 
 
-def later_ids(trace: Trace) -> set[str]:
-    """Return the IDs of all the steps and groups that follow a task, if its links are known."""
-    return set(map(sanitize_name, ids_led_to("", "", trace.links)))
-
-
 def _may_be_member(trace: Trace) -> bool:
     """Return whether a task or its chain is in a group, or whether it is a chord's body."""
     return bool(trace.line.group_id) or any(each.group_index >= 0 for each in trace.followers)
@@ -329,13 +316,3 @@ def _may_be_member(trace: Trace) -> bool:
 
 def _attempt(line: TaskLine) -> tuple[str, str, int]:
     return line.task_id, line.task, line.retries
-
-
-def _trace_of_removal(id: str, place: Removed) -> Trace:
-    """A merged call is unfinished until a worker has given it the outcome of the other call."""
-    evidence = removal_evidence(place.ending)
-    if evidence.status is Status.MERGED:
-        evidence = evidence._replace(status=Status.QUEUED)
-    reason = removal_reason(place.ending, place.detail)
-    line = TaskLine(task_id=id, state=evidence.status, queue=place.queue, message=reason)
-    return Trace(line, evidence=evidence._replace(at_ms=1 << 62))

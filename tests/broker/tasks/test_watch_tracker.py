@@ -107,7 +107,7 @@ def test_only_first_failures_bypass_throttle():
 
 
 def test_waiting_is_not_charged_as_cost():
-    cost = watcher._start_meter(2)
+    cost = watcher._start_meter(0)
     time.sleep(0.05)
     assert cost() < 0.05
 

@@ -47,7 +47,12 @@ def app(cluster):
 @pytest.fixture(autouse=True)
 def fast_watcher(monkeypatch):
     """Shorten the intervals, and check that every test leaves no thread behind."""
-    for name, value in {"POLL_S": 0.05, "STEPS_S": 0.1, "STEPS_SHARE": 1}.items():
+    for name, value in {
+        "POLL_S": 0.05,
+        "STEPS_S": 0.1,
+        "STEPS_SHARE": 1,
+        "BATCH_PAUSE_S": 0.02,
+    }.items():
         monkeypatch.setattr(watcher, name, value)
     monkeypatch.setattr(watcher, "ROUTINE_S", 1000)  # which would hide a missed event
     monkeypatch.setattr(watcher, "READING_SHARE", 1)
@@ -71,10 +76,14 @@ def gates(tmp_path):
 @pytest.fixture
 def readings(monkeypatch):
     """List the IDs of the workflows that the watcher has read."""
-    ids, resolve_id = [], watcher.resolve_id
-    monkeypatch.setattr(
-        watcher, "resolve_id", lambda *given: (resolve_id(*given), ids.append(given[1]))[0]
-    )
+    ids, resolve_ids = [], watcher.resolve_ids
+
+    def listing(*given):
+        for each in resolve_ids(*given):
+            ids.append(each.status.id)
+            yield each
+
+    monkeypatch.setattr(watcher, "resolve_ids", listing)
     return ids
 
 
@@ -199,7 +208,7 @@ def test_watch_follows_groups_replacements_and_failures(app, step, gates):
     loops = [Loop(raftmq.workflow(app, result)) for result in expected]
     for loop in loops:
         loop.until(lambda status: status.total)
-    assert len(watcher_threads()) == 2
+    assert len(watcher_threads()) == 3
     gates[0].touch()
     assert [loop.finish() for loop in loops] == list(expected.values())
 
