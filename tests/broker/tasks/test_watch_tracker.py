@@ -106,6 +106,13 @@ def test_only_first_failures_bypass_throttle():
     assert prompt == [True, True, True, False, False]
 
 
+def test_reading_for_new_link_id_waits_for_poll_that_lacks_it():
+    follower, watched = watcher.Watcher(None, None), watcher.Watched("c")  # in its first poll
+    watched.is_followed = True
+    follower._adopt(watched, reading("a")._replace(link_ids=frozenset(["c", "retry"])), 0)
+    assert watched.tracker.due.urgency is Urgency.OUTDATED and not watched.is_followed
+
+
 def test_waiting_is_not_charged_as_cost():
     cost = watcher._start_meter(0)
     time.sleep(0.05)

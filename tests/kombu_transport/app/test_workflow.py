@@ -16,6 +16,7 @@ import raftmq
 from broker.client import Client
 from broker.client.tasks.calls import Tasks
 from broker.tasks.watch import tracker, watcher
+from broker.tasks.workflow import step_batch
 from kombu_transport import aio
 from raftmq import RunningStep, WorkflowState
 from raftmq.errors import ConfigError, InvalidArgument, NotFound, ResourceExhausted
@@ -185,6 +186,48 @@ def test_watch_of_unread_workflow_counts_steps_and_ends(app, step, gates, readin
         assert (status.state, status.done, status.total, readings) == ("running", 1, None, [])
         gates[1].touch()
         assert loop.finish() == (WorkflowState.SUCCEEDED, 3, 3)
+
+
+@pytest.mark.parametrize("tasks_max", [step_batch.BATCH_TASKS_MAX, 10])
+def test_new_watches_share_readings_despite_invalid_id(app, step, monkeypatch, tasks_max):
+    batches, resolve_ids = [], watcher.resolve_ids
+
+    def listing(client, ids, read_result):
+        batches.append(ids)
+        if "bad" in ids:
+            raise InvalidArgument("bad")
+        return resolve_ids(client, ids, read_result)
+
+    async def total(id):
+        return (await anext(raftmq.workflow(app, id).watch())).total
+
+    async def main():
+        async with asyncio.timeout(LIMIT_S):
+            return await asyncio.gather(*map(total, [*ids, "bad"]), return_exceptions=True)
+
+    monkeypatch.setattr(watcher, "resolve_ids", listing)
+    monkeypatch.setattr(step_batch, "BATCH_TASKS_MAX", tasks_max)
+    ids = [(step().set(queue="unattended") | step()).delay().id for _ in range(60)]
+    *totals, error = asyncio.run(main())
+    assert totals == [2] * 60 and isinstance(error, InvalidArgument) and len(batches) < 40
+
+
+def test_watch_continues_while_result_backend_blocks(app, step, gates, monkeypatch):
+    is_blocked, released, read_running = threading.Event(), threading.Event(), watcher.read_running
+
+    def block(*given):
+        is_blocked.set()
+        released.wait(2 * LIMIT_S)
+        return read_running(*given)
+
+    monkeypatch.setattr(watcher, "read_running", block)
+    with watching(app, (step(str(gates[0])) | step(fails=True)).delay()) as loop:
+        try:
+            assert is_blocked.wait(LIMIT_S)
+            gates[0].touch()
+            assert loop.finish() == (WorkflowState.FAILED, 1, 2)
+        finally:
+            released.set()
 
 
 def test_watch_reports_progress_of_later_step(app, step, gates):

@@ -6,6 +6,7 @@ from broker.errors import Code, Refused
 from broker.services.history import blocks, feed
 from broker.wire.run_feed import pack_checksums
 from broker.wire.task_ends import EndState, Follower
+from broker.wire.tasks import ANY_OF_MAX, TaskFilter
 from tests.broker.services.history.task_cluster import TaskCluster, end
 
 QUEUES = ("q", "q1", "q2", "q3")
@@ -83,6 +84,23 @@ def test_feed_reports_gap_for_cursor_ahead_of_history_and_without_history(cluste
     ann.tasks.keep(keep_ms=0)
     cluster.run_until(lambda: cluster.machine().history.is_off)
     assert reader.read() == [] and reader.has_gap
+
+
+def test_search_finds_runs_that_name_any_of_several_ids(cluster):
+    ann, stranger = cluster.worker(), cluster.worker(vhost="other")
+    stranger.run([end(id="a")])
+    related = [end(id="a"), end(id="m", group_id="b"), end(id="s", followers=(Follower("c", "t"),))]
+    for each in related * 2:  # in blocks, and the last in memory
+        ann.run([*(end(id=f"child{n}", parent_id="a", root_id="a") for n in range(16)), each])
+    cluster.run_until(lambda: any(cluster.machine(shard).history.ids for shard in (1, 2)))
+    found = ann.tasks._search_page(TaskFilter(any_of=("a", "b", "c", "")), (), 100)
+    rows = found.rows
+    while found.next:
+        found = ann.tasks._search_page(TaskFilter(any_of=("a", "b", "c", "")), found.next, 100)
+        rows += found.rows
+    assert [row.end.task_id for row in rows] == list("smasma")
+    with pytest.raises(Refused):
+        ann.tasks._search_page(TaskFilter(any_of=("a",) * (ANY_OF_MAX + 1)), (), 100)
 
 
 @pytest.mark.parametrize(("checksums", "after"), [(b"abc", ()), (b"abcd", (1,))])
