@@ -14,9 +14,10 @@ from fastapi.sse import EventSourceResponse, ServerSentEvent
 
 from examples.documents.tasks import app, read_page, summarize
 from raftmq.aio import send, wait, workflow
-from raftmq.errors import NotFound
+from raftmq.errors import CancellationUnconfirmed, NotFound
 
 LINES_PER_PAGE = 10
+PAGES_MAX = 1000
 BYTES_MAX = 1 << 20
 
 api = FastAPI()
@@ -37,6 +38,8 @@ async def upload(request: Request) -> dict[str, str]:
     if not (lines := data.decode(errors="replace").splitlines()):
         raise HTTPException(400, "The document is empty.")
     starts = range(0, len(lines), LINES_PER_PAGE)
+    if len(starts) > PAGES_MAX:  # each is a task
+        raise HTTPException(413, f"The document has more than {PAGES_MAX:,} pages.")
     pages = ["\n".join(lines[at : at + LINES_PER_PAGE]) for at in starts]
     result = await send(chord([read_page.s(page) for page in pages], summarize.s()))
     return {"id": result.id}
@@ -54,10 +57,18 @@ async def follow(id: UUID) -> AsyncIterator[ServerSentEvent]:
 
 @api.post("/documents/{id}/cancel")
 async def cancel(id: UUID) -> None:
-    await workflow(app, id).cancel()
+    job = workflow(app, id)
+    if (await job.status()).state == "unknown":  # the broker would keep any ID for seven days
+        raise HTTPException(404, "This document was not found.")
+    try:
+        await job.cancel()
+    except CancellationUnconfirmed:
+        raise HTTPException(503, "Some pages may still be read. Try again.") from None
 
 
 @api.get("/documents/{id}")
 async def show_summary(id: UUID) -> list[str]:
+    if (await workflow(app, id).status()).state != "succeeded":
+        raise HTTPException(404, "This document has no summary.")
     words: list[str] = await wait(app.AsyncResult(str(id)), timeout=10)
     return words

@@ -4,6 +4,7 @@ import re
 import sys
 import urllib.request
 from contextlib import suppress
+from uuid import uuid4
 
 import pytest
 
@@ -60,6 +61,12 @@ def test_documents_example_shows_progress_and_cancels(chromium, example):
         page.goto(url)
         upload(0)
         shows("The document is empty")
+        upload(10_001)
+        shows("more than 1,000 pages")
+        unknown = f"{url}/documents/{uuid4()}"
+        assert page.request.post(f"{unknown}/cancel").status == 404
+        page.goto(f"{url}/#not/an-id")
+        shows("This document was not found")
         upload(2000)
         shows(r"running: [1-9]\d* of 201 steps")
         page.reload()
@@ -68,6 +75,7 @@ def test_documents_example_shows_progress_and_cancels(chromium, example):
         (cancel := page.get_by_role("button", name="Cancel")).click()
         shows(r"canceled: \d+ of 201 steps")
         expect(cancel).to_be_disabled(timeout=WAIT_MS)
+        assert page.request.get(page.url.replace("#", "documents/")).status == 404
         done = page.get_by_role("progressbar").evaluate("bar => bar.value")
         upload(20)
         shows("succeeded: 3 of 3 steps. Topics: green, leaves")
