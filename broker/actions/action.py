@@ -187,8 +187,8 @@ class ReadAction(Action):
         """Return why the result is incomplete, to print on standard error even after JSON."""
         return ""
 
-    def is_incomplete(self, answer: Any) -> bool:
-        """Return whether the result reports a gap, so that the command exits with 1."""
+    def is_unknown(self, answer: Any) -> bool:
+        """Return whether the result does not answer the question, so that the command exits with 1."""
         return False
 
     def rows(self, answer: Any) -> Iterable[object] | None:

@@ -125,7 +125,7 @@ def show_action(action: ReadAction, url: str, as_json: bool) -> None:
         echo(f"warning: {warning}", err=True)
     if note:
         echo(note, err=True)
-    if fault or action.is_incomplete(answer):
+    if fault or action.is_unknown(answer):
         raise SystemExit(1)
 
 

@@ -39,7 +39,7 @@ class ListWorkflows(ReadAction):
     --since applies to the start of an open workflow, and to the failure of a failed one.
 
     Only RaftMQ's result backend reveals a chord that has no queued or running part. A count
-    followed by `+` is a lower bound. Exits with 1 if the search had to skip something.
+    followed by `+` is a lower bound.
     """
 
     command = "task workflows"
@@ -84,9 +84,6 @@ class ListWorkflows(ReadAction):
             has_more_failed=len(failed) > self.limit,
             gaps=list(dict.fromkeys(found.gaps + gaps)),
         )
-
-    def is_incomplete(self, answer: OpenWorkflows) -> bool:
-        return bool(answer.gaps)
 
     def rows(self, answer: OpenWorkflows) -> Iterable[Workflow]:
         return answer.workflows

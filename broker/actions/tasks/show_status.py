@@ -21,7 +21,7 @@ class ShowStatus(ReadAction):
     """Show the state and progress of a chain, group, chord or task.
 
     ID is the one that `delay()` has returned. The status covers that task or group, and every task
-    that leads to it. Exits with 1 if the state is unknown or a part of the workflow was not found.
+    that leads to it. Exits with 1 if the state is unknown.
     """
 
     command = "task status"
@@ -44,8 +44,8 @@ class ShowStatus(ReadAction):
             return whole_workflow(client, self.id).status
         return read_status(client, self.id)
 
-    def is_incomplete(self, answer: WorkflowStatus) -> bool:
-        return bool(answer.gaps) or answer.state is WorkflowState.UNKNOWN
+    def is_unknown(self, answer: WorkflowStatus) -> bool:
+        return answer.state is WorkflowState.UNKNOWN
 
     def text(self, answer: WorkflowStatus) -> str:
         state, steps = answer.state.replace("_", " "), count_text(answer.done, "step")
