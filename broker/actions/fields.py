@@ -60,6 +60,7 @@ class InCommand(NamedTuple):
     name: str = ""  #: argument name; "" uses the field name
     metavar: str = ""  #: placeholder in the help; "" derives it from the name
     is_option: bool = False  #: make a required or tuple field an option instead of an argument
+    is_lines: bool = False  #: each line of a tuple's argument is a value of its own
     is_only_http: bool = False  #: omit the field from the command
     is_only_command: bool = False  #: omit the field from the HTTP endpoint
 

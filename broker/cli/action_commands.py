@@ -5,6 +5,7 @@ the action and prints the report as text or JSON. With --dry-run, it only prints
 Read-only actions never prompt, and support --watch.
 """
 
+import re
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from types import UnionType
@@ -199,6 +200,11 @@ def field_names(action: type[ActionDefinition], given: dict[str, Any]) -> dict[s
     return {names.get(name, name): value for name, value in given.items()}
 
 
+def _split_lines(context: click.Context, _: object, given: tuple[str, ...]) -> tuple[str, ...]:
+    """`xargs` passes a whole file as one argument if only carriage returns end its lines."""
+    return tuple(line for text in given for line in re.split(r"(?<=[\r\n])(?=[^\r\n])", text))
+
+
 def _parameter(
     action: type[ActionDefinition], field: msgspec.structs.FieldInfo
 ) -> Decorator | None:
@@ -229,6 +235,7 @@ def _parameter(
             called,
             nargs=-1,
             type=_number(least) if one is int else None,
+            callback=_split_lines if in_command.is_lines else None,
             required=field.required,
             metavar=f"{word}..." if field.required else f"[{word}]...",
         )

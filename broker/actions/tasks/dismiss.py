@@ -84,7 +84,7 @@ class DismissTasks(Action):
     filter_fields = ("task",)
 
     task_ids: Annotated[
-        tuple[str, ...], InCommand(name="ids"), Meta(description="IDs of the tasks.")
+        tuple[str, ...], InCommand(name="ids", is_lines=True), Meta(description="IDs of the tasks.")
     ] = ()
     lost: Annotated[
         bool, Meta(description="Only tasks that are kept in celery.lost; without IDs, all of them.")

@@ -92,7 +92,7 @@ class RevokeTasks(Action):
     counted = ("removed", "marked")
     identified = ("workflows",)
 
-    task_ids: Annotated[tuple[str, ...], InCommand(name="ids")]
+    task_ids: Annotated[tuple[str, ...], InCommand(name="ids", is_lines=True)]
     vhost: Annotated[str, ONLY_HTTP] = "/"
     dry_run: Annotated[bool, ONLY_HTTP] = False
     workflow: Annotated[
