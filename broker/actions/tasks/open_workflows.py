@@ -1,6 +1,6 @@
 """Finds the unfinished workflows that the IDs of `task revoke` and `task dismiss` stand for."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 from broker.client import Client
@@ -21,6 +21,17 @@ class OpenWorkflows(NamedTuple):
     inner: list[str]  #: unsent steps that others follow, which do not stand for their workflow
     gaps: list[str]  #: why a queued step may have been missed
 
+    def outermost(self) -> list[Workflow]:
+        """Return each workflow once, and omit those that are a part of another."""
+        kept: dict[str, Workflow] = {}
+        steps: set[str] = set()
+        for each in sorted(self.found.values(), key=lambda each: -len(each.step_ids)):
+            if not each.step_ids <= steps:
+                kept[each.status.id] = each
+                steps |= each.step_ids
+        ids = dict.fromkeys(each.status.id for each in self.found.values())
+        return [kept[id] for id in ids if id in kept]
+
     def warnings(self, advice: str) -> list[str]:
         if not self.inner:
             return self.gaps
@@ -29,22 +40,34 @@ class OpenWorkflows(NamedTuple):
         return [*self.gaps, f"not sent yet, and not the last step of a workflow: {ids}; {advice}"]
 
 
-def behind_ids(client: Client, ids: Sequence[str]) -> OpenWorkflows:
-    """Return the workflows of the groups and the unsent last steps among IDs without a message."""
+def behind_ids(client: Client, ids: Sequence[str], known: Collection[str] = ()) -> OpenWorkflows:
+    """Return the workflows of the groups and the unsent last steps among IDs without a message.
+
+    Args:
+        known: IDs that an earlier call has found, which may have been sent since.
+    """
     named, gaps = named_in_queues(client, ids)
     found, inner = {}, []
     # That search can miss a step that is sent while it runs.
-    candidates = [id for id in ids if id in named or len(ids) <= RESOLVED_MAX]
+    candidates = [id for id in ids if id in named or id in known or len(ids) <= RESOLVED_MAX]
     for done, id in enumerate(candidates):
         report_progress(f"reading workflow {done + 1:,} of {len(candidates):,}")
         each = resolve_id(client, id)
-        if each.kind in (IdKind.TASK, IdKind.UNKNOWN) or each.status.is_finished:
+        is_task = each.kind is IdKind.TASK and not (id in known or _is_just_sent(id, each))
+        if is_task or each.kind is IdKind.UNKNOWN or each.status.is_finished:
             continue
         if each.kind is IdKind.UNSENT and each.workflow_id != id:
             inner.append(id)
         else:
             found[id] = each
-    return OpenWorkflows(found, inner, gaps)
+    steps = {id for each in found.values() for id in each.step_ids}
+    return OpenWorkflows(found, [id for id in inner if id not in steps], gaps)
+
+
+def _is_just_sent(id: str, workflow: Workflow) -> bool:
+    """Return whether an ID that had no message a moment ago is now its workflow's current step."""
+    is_last = workflow.workflow_id == id and len(workflow.step_ids) > 1
+    return is_last and any(each.task_id == id for each in (*workflow.waiting, *workflow.running))
 
 
 def named_in_queues(client: Client, ids: Sequence[str]) -> tuple[set[str], list[str]]:

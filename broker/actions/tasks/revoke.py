@@ -63,12 +63,13 @@ class RevokedView(msgspec.Struct, frozen=True):
 
 class _Targets(NamedTuple):
     tasks: list[str]
+    steps: list[str]  #: further tasks, which the cancellation of their workflow revokes
     workflows: list[CanceledWorkflow]
     not_found: list[str]
     warnings: list[str]
 
 
-class RevokeTasks(Action):
+class RevokeTasks(Action, dict=True):
     """Revoke tasks by removing their waiting messages from all queues, or cancel workflows.
 
     A worker discards a task that it has reserved. A running task continues, but is dropped if it is
@@ -101,9 +102,11 @@ class RevokeTasks(Action):
 
     def __post_init__(self) -> None:
         self.task_ids = without_blanks(self.task_ids)
+        self._planned: set[str] = set()  #: workflows, whose last steps may be sent during a prompt
 
     def plan(self, client: Client) -> Plan:
         targets = self._targets(client)
+        self._planned = {each.id for each in targets.workflows}
         seen = preview_revocation(client, targets.tasks)
         shown = _shown(_view(targets, seen.removed, seen.marked, dry_run=True))
         if not (seen.removed or seen.marked or targets.workflows):
@@ -128,21 +131,27 @@ class RevokeTasks(Action):
         ids = intended_ids(client, self.task_ids)
         if self.workflow:
             opened = around_ids(client, ids)
-            tasks, absent = [], [id for id in ids if id not in opened.found]
+            tasks, absent = [], list(ids)
         else:
-            absent = [id for id, found in client.trace_tasks(ids).items() if not found]
-            opened = behind_ids(client, absent)
+            traced = client.trace_tasks(ids).items()
+            absent = [id for id, found in traced if not found or id in self._planned]
+            opened = behind_ids(client, absent, self._planned)
             tasks = [id for id in ids if id not in opened.found]
-            absent = [id for id in absent if id not in opened.found]
+        outermost = opened.outermost()
+        covered = {id for each in outermost for id in each.step_ids} | opened.found.keys()
+        queued = {step.task_id for each in outermost for step in (*each.waiting, *each.running)}
+        steps = queued | covered.intersection(absent)
+        absent = [id for id in absent if id not in covered]
         states = stored_states(client, absent)
         canceled = canceled_among(client, absent) if absent else {}
         missing = [id for id in absent if states.get(id) != "REVOKED" and id not in canceled]
         workflows = [
-            CanceledWorkflow(id, _names(each.waiting), _names(each.running))
-            for id, each in {each.status.id: each for each in opened.found.values()}.items()
+            CanceledWorkflow(each.status.id, _names(each.waiting), _names(each.running))
+            for each in outermost
         ]
         warnings = opened.warnings("add --workflow to cancel all steps") if missing else []
-        return _Targets(tasks, workflows, missing, warnings)
+        others = [id for id in tasks if id not in steps]
+        return _Targets(others, [id for id in tasks if id in steps], workflows, missing, warnings)
 
     def act(self, client: Client) -> RevokedView:
         if not self.dry_run:
@@ -165,6 +174,7 @@ class RevokeTasks(Action):
         except CancellationUnconfirmed as error:
             unconfirmed = error.workers
             targets.warnings.append(str(error))
+            targets.tasks.extend(targets.steps)
         revoked = client.revoke_tasks(targets.tasks)
         view = _view(targets, revoked.removed, revoked.marked, dry_run=False)
         if unconfirmed:  # their steps are still queued
@@ -186,7 +196,8 @@ class RevokeTasks(Action):
             lines.append(f"not canceled: {sent} ({_first(others)})")
         lines += _left_lines(answer.not_found, answer.warnings)
         lines += unfinalized_lines(answer.unfinalized) if answer.unfinalized else ()
-        return Report(lines, _shown(answer), answer.incomplete)
+        emptied: dict[str, object] = {"workflows": []} if self._planned else {}
+        return Report(lines, emptied | _shown(answer), answer.incomplete)
 
 
 def _names(steps: Iterable[TaskLine]) -> dict[str, int]:
