@@ -31,7 +31,7 @@ export const useStages = (vhost, id) => useLive(id && pathOf(["tasks", id, "stag
 /** Return whether tasks have sent tasks in several directions. A task that only starts a chain or chord keeps the stages. */
 const isTree = ({ tree, stages }) => tree?.length > 0 && stages.some(({ boxes }) => boxes.length > 1 || boxes[0].kind === "folded");
 
-/** asked: the result of `useStages`. now: the node's time in ms. retry: opens the dialog that retries the failed steps, if that is possible. */
+/** asked: the result of `useStages`. now: the node's time in ms. retry: opens the dialog that retries the failed steps. */
 export function Stages({ asked: { data, fault }, vhost, now, retry, children }) {
   // The timeline reports an invalid or unknown ID.
   if (!data && fault?.status > 405) return html`<section><p class="fault">The workflow could not be read: ${fault.message}</p></section>`;
@@ -43,7 +43,7 @@ export function Stages({ asked: { data, fault }, vhost, now, retry, children }) 
         <h2 class="sentence"><bdi>${breakable(data.sentence)}</bdi></h2>
         <p class="faint">${plural(total(data.states), "task")}: ${Object.entries(data.states).map(([state, count]) => `${exact(count)} ${labelOf(state)}`).join(", ")}</p>
       </div>
-      ${retry && data.failed_steps > 0 && html`<button class="main" onClick=${retry}>Retry failed steps…</button>`}
+      ${data.failed_steps > 0 && html`<button class="main" onClick=${retry}>Retry failed steps…</button>`}
     </div>
     ${children}
     <${RequestStatus} fault=${fault} data=${data} />

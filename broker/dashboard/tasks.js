@@ -54,7 +54,7 @@ function OneTask({ id, vhost }) {
   const { data } = useLive(isReady ? pathOf(["tasks", id], { vhost }) : null, every);
   const timeline = useTimeline(vhost, isReady ? id : null, every);
   const status = useWorkflowStatus(vhost, stages.data?.stages.length ? id : null, every).data;
-  const isCanceled = status?.state === "canceled";
+  const isCanceled = stages.data?.is_canceled; // the status is also `canceled` if just one step was revoked
   const name = data?.task || data?.result?.name;
   const lostMessages = data?.found.filter((each) => each.queue === "celery.lost") ?? [];
   const isKept = lostMessages.length > 0 || data?.found.some((each) => each.queue === "celery.failed");
@@ -66,8 +66,8 @@ function OneTask({ id, vhost }) {
   // A return value can be long, so it comes after the workflow, whereas errors and progress come first.
   const hasSucceeded = data?.state === "SUCCESS";
   const resultCard = html`<section class="card result">${hasSucceeded && result}</section>`;
-  const workflow = html`<${Stages} asked=${stages} vhost=${vhost} now=${timeline.data?.now_ms ?? Date.now()} retry=${!isCanceled && (() => setDecision("workflow"))}>
-    ${status && status.total !== 1 && html`<${WorkflowProgress} of=${status} cancel=${() => setDecision("cancel")} />`}
+  const workflow = html`<${Stages} asked=${stages} vhost=${vhost} now=${timeline.data?.now_ms ?? Date.now()} retry=${() => setDecision("workflow")}>
+    ${status && status.total !== 1 && html`<${WorkflowProgress} of=${status} cancel=${!isCanceled && (() => setDecision("cancel"))} />`}
   <//>`;
   return html`
     <${Heading} title=${name || titleOf(timeline.data ?? {})}>

@@ -12,13 +12,13 @@ const LISTED = 5; // maximum number of task names of each kind in the dialog
 /** Poll the status of the whole workflow that a task or group belongs to, unless `id` is null. */
 export const useWorkflowStatus = (vhost, id, every) => useLive(id && pathOf(["tasks", id, "status"], { vhost, workflow: true }), every);
 
-/** of: a workflow's status. cancel: opens the dialog. */
+/** of: a workflow's status. cancel: opens the dialog, unless the workflow has been canceled. */
 export function WorkflowProgress({ of: { state, done, total, is_finished }, cancel }) {
   return html`<div class="workflow-progress">
     <${StateBadge} of=${state}>${state.replace("_", " ")}<//>
     <progress aria-label="Workflow progress" max=${total || 1} value=${total ? done : 0}></progress>
     <span>${total === null ? plural(done, "step") : `${exact(done)} of ${plural(total, "step")}`} done</span>
-    ${!is_finished && state !== "canceled" && html`<button class="danger" onClick=${cancel}>Cancel workflow…</button>`}
+    ${!is_finished && cancel && html`<button class="danger" onClick=${cancel}>Cancel workflow…</button>`}
   </div>`;
 }
 

@@ -62,6 +62,7 @@ class Node:
     is_header: bool = False
     is_retried: bool = False
     is_canceled: bool = False  #: it had not succeeded when its workflow was canceled
+    forbids_retry: bool = False  #: its workflow was canceled, even if only after it had ended
     ends_chain: bool = False  #: it has not failed, but has left later steps unsent
     chord_body: Follower | None = None  #: waits for it, or for the end of its chain
 
@@ -185,7 +186,10 @@ class Graph:
         """Mark the steps of canceled workflows, given the time of each cancellation by ID."""
         for id, at_ms in times.items():
             last = self.find(id)
-            steps = [each for each in self.leading_to(last) if not each.members] if last else []
+            leading = self.leading_to(last) if last else []
+            for each in leading:
+                each.forbids_retry = True
+            steps = [each for each in leading if not each.members]
             is_complete = last is not None and last.count and last.state in _PASSED
             if not is_complete and not all(_had_ended(each, at_ms) for each in steps):
                 for each in steps:

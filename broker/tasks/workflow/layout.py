@@ -48,9 +48,10 @@ def lay_out(graph: Graph, id: str, gaps: Sequence[str]) -> WorkflowStages:
         states=_counts(steps),
         stages=[] if is_alone and not verdict.errbacks else _folded(stages, current),
         errbacks=_rows(verdict.errbacks),
-        failed_steps=sum(node.was_sent and not node.is_canceled for node in failed),
+        failed_steps=sum(node.was_sent and not node.forbids_retry for node in failed),
         gaps=verdict.gaps,
         tree=tree,
+        is_canceled=current is not None and current.forbids_retry,
     )
 
 

@@ -112,3 +112,4 @@ class WorkflowStages(msgspec.Struct, frozen=True, kw_only=True):
     unless a task has sent another from its own code, as with `delay`. At the limit, the paths to
     unsuccessful tasks are kept first. `states` also counts the omitted tasks.
     """
+    is_canceled: bool = False  #: the requested ID's workflow was canceled, and cannot be retried
