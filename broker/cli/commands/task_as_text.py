@@ -46,7 +46,10 @@ def task_text(seen: TaskView, *, can_retry: bool = True) -> str:
         for place in seen.found
     ]
     known += [
-        ("progress", None if seen.progress is None else _progress_text(seen.progress)),
+        (
+            "progress",
+            None if seen.progress is None else _progress_text(seen.progress, seen.is_workflow),
+        ),
         ("worker", seen.worker or None),
         ("since", None if seen.since_ms is None else timestamp_text(seen.since_ms)),
         ("due", None if seen.due_ms is None else timestamp_text(seen.due_ms)),
@@ -103,8 +106,10 @@ def loss_text(loss: TaskLoss) -> str:
     return f"lost with {worker} at {timestamp_text(loss.at_ms)}"
 
 
-def _progress_text(progress: Progress) -> str:
+def _progress_text(progress: Progress, is_workflow: bool) -> str:
     done, total = progress.done, progress.total
+    if is_workflow:
+        return f"{done:,} of {'?' if total is None else format(total, ',')} steps"
     text = f"last checkpoint at {timestamp_text(progress.at_ms)}"
     if done is None:
         return text if total is None else f"{total:,} in all, {text}"
