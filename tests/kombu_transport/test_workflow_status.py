@@ -55,9 +55,11 @@ STEPS = {
     "replaced by task": (2, 3, 1),
     "replaced by group": (3, 7, 4),
     "replaced part": (3, 5, 2),
+    "replaced before chord": (5, 6, 2),
     "long chain": (25, 25, 12),
 }
 USUAL = ("chain", "long parts", "group", "chord of chords", "group as body", "replaced by group")
+USUAL += ("replaced before chord",)
 
 
 @pytest.fixture(scope="module")
@@ -167,7 +169,6 @@ def test_every_id_resolves_to_its_own_steps_and_to_the_whole_workflow(
             assert (found.kind, brief(found.status)) == (kind, expected)
             assert found.workflow_id == result.id
         assert [line.task_id for line in found.running + found.waiting] == [fetch.id, part.id]
-        assert found.done_ids == {prepare.id}
         assert found.open_ids == {fetch.id, part.id, merge.id, result.id}
         assert find_open_ids(shop.client, [merge.id, prepare.id, "other"]) == ({merge.id}, [])
     finally:
@@ -202,6 +203,7 @@ def test_workflow_that_stops_without_an_error_is_finished(shop: Shop) -> None:
     assert outcome(shop.part()) == ("succeeded", 1)
     assert outcome(shop.part(how="ignore")) == ("ended_early", 1)
     assert outcome(shop.part(how="ignore") | shop.part()) == ("ended_early", 1)
+    assert outcome(group(shop.part(how="ignore"), shop.part())) == ("ended_early", 2)
     assert outcome(shop.part(how="end") | shop.part()) == ("ended_early", 1)
     assert outcome(chord([shop.part(how="ignore"), shop.part()], shop.total())) == ("failed", 2)
     revoked = (shop.part().set(countdown=3600) | shop.part()).apply_async()
@@ -215,6 +217,19 @@ def test_all_steps_are_done_once_the_last_has_succeeded(shop: Shop) -> None:
     finished(shop, id)
     shop.part().apply_async(task_id=id)
     assert brief(finished(shop, id)) == ("succeeded", 2, 2, True)
+
+
+def test_reused_id_stands_for_its_latest_workflow(shop: Shop) -> None:
+    def send(first: Any) -> str:
+        return (first | shop.part() | shop.part().set(task_id="reused")).apply_async().id
+
+    assert brief(finished(shop, send(shop.part()))) == ("succeeded", 3, 3, True)
+    assert brief(finished(shop, send(shop.part(how="fail")))) == ("failed", 0, 3, True)
+    parts = group(shop.part(), shop.part())
+    assert brief(finished(shop, send(parts))) == ("succeeded", 4, 4, True)
+    found = resolve_id(shop.client, send(shop.part("unread")))
+    assert (found.kind, brief(found.status)) == (IdKind.UNSENT, ("queued", 0, 3, False))
+    assert len(resolve_id(shop.client, send(shop.part("unread"))).waiting) == 2
 
 
 def test_long_chain_has_its_total_throughout(shop: Shop) -> None:

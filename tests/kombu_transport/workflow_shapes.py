@@ -60,6 +60,9 @@ def build(shop: Shop, shape: str, **how: Any) -> Any:
         "replaced part": lambda: chord(
             [s("replace", s("fetch", **how) | s("parse")), s("parse")], s("merge")
         ),
+        "replaced before chord": lambda: chain(
+            s("replace", s("parse")), s("fetch", **how), pair("notify"), s("merge")
+        ),
         "long chain": lambda: chain(
             *[s("prepare") for _ in range(12)], s("fetch", **how), *[s("parse") for _ in range(12)]
         ),

@@ -228,6 +228,8 @@ class Graph:
                 return False
             if node.count or node in self._laid_out or node.state == Status.SUCCEEDED:
                 continue
+            if not node.members and node.next and not self._laid_out.isdisjoint(node.next.awaited):
+                continue  # `replace` has given this header of a later chord a new ID
             senders = (each for each in node.awaited if each.count and each.own_group is not node)
             if not node.members or any(each.state in ACTIVE for each in senders if each.was_sent):
                 return False

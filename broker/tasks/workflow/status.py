@@ -61,7 +61,6 @@ class Workflow(NamedTuple):
     workflow_id: str  #: the ID that `delay()` returned for the whole workflow around the given ID
     waiting: tuple[TaskLine, ...] = ()  #: includes scheduled and prefetched steps
     running: tuple[TaskLine, ...] = ()
-    done_ids: frozenset[str] = frozenset()
     open_ids: frozenset[str] = frozenset()  #: waiting, running, or yet to be sent
     step_ids: frozenset[str] = frozenset()
     link_ids: frozenset[str] = frozenset()  #: each step has one of them, or leads to one
@@ -171,16 +170,15 @@ class _Summary:
     def workflow(self) -> Workflow:
         if self._target is None or not self._lines:
             return self._from_result()
-        done = [node for node in self._tasks if node.state in _DONE]
+        done = sum(node.state in _DONE for node in self._tasks)
         attempts = {each.line.task_id for node in self._tasks for each in node.traces}
         lines = [n.line for n in self._tasks if n.line and n.state in views.IN_PROGRESS]
         return Workflow(
-            status=self._status(self._target, len(done)),
+            status=self._status(self._target, done),
             kind=self._kind(self._target),
             workflow_id=self._workflow_id(self._target),
             waiting=tuple(line for line in lines if line.state != Status.RUNNING),
             running=tuple(line for line in lines if line.state == Status.RUNNING),
-            done_ids=_task_ids(done),
             open_ids=_task_ids(node for node in self._tasks if node.state in _UNFINISHED),
             step_ids=_task_ids(self._tasks) | attempts,
         )
@@ -271,7 +269,8 @@ class _Summary:
             return WorkflowState.RUNNING if has_started else WorkflowState.QUEUED
         if has_succeeded:
             return WorkflowState.SUCCEEDED
-        if verdict.state == VerdictState.ENDED_EARLY or target.state == Status.IGNORED:
+        is_ignored = any(node.state == Status.IGNORED for node in (target, *target.members))
+        if verdict.state == VerdictState.ENDED_EARLY or is_ignored:
             return WorkflowState.ENDED_EARLY
         return WorkflowState.UNKNOWN if verdict.gaps else WorkflowState.SUCCEEDED
 

@@ -38,7 +38,13 @@ from broker.tasks.workflow.own_progress import ReadResult, read_outcome
 from broker.tasks.workflow.queues import QueueReader
 from broker.tasks.workflow.stage_views import STOPPING
 from broker.tasks.workflow.step_batch import BatchPart, MessageTracer, Traced, later_ids
-from broker.tasks.workflow.traces import Trace, age_key, is_replaced, trace_of_message
+from broker.tasks.workflow.traces import (
+    Trace,
+    age_key,
+    is_replaced,
+    trace_of_message,
+    without_earlier_uses,
+)
 from broker.tasks.workflow.views import UNLOCK, TaskLine
 from broker.wire.queues import MessageView
 from broker.wire.task_ends import sanitize_name
@@ -99,7 +105,8 @@ class StepReader:
         # The trace of a removed message has no details, but its record does.
         removed = {each.line.task_id for each in runs if each.line.state == Status.REVOKED}
         messages = self._messages.values()
-        return [*earlier, *(t for t in messages if t.line.task or t.line.task_id not in removed)]
+        found = [*earlier, *(t for t in messages if t.line.task or t.line.task_id not in removed)]
+        return without_earlier_uses(self.id, found)
 
     @property
     def since_ms(self) -> int:
