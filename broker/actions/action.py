@@ -188,7 +188,7 @@ class ReadAction(Action):
         return ""
 
     def is_unknown(self, answer: Any) -> bool:
-        """Return whether the result does not answer the question, so that the command exits with 1."""
+        """Return whether the result is no answer, so that the command exits with 1."""
         return False
 
     def rows(self, answer: Any) -> Iterable[object] | None:

@@ -94,5 +94,15 @@ def test_cancel_button_cancels_only_the_workflow_in_its_dialog(
     page.get_by_role("dialog").get_by_role("button", name="Cancel workflow").click()
     page.locator(".workflow-progress").get_by_text("canceled").wait_for()
     assert canceled_among(shop.client, ids).keys() == set(ids[:2])
-    assert page.get_by_role("button", name=re.compile("Retry|Cancel")).count() == 0
+    page.get_by_role("button", name=re.compile("Retry|Cancel")).first.wait_for(state="detached")
     page.screenshot(path=pictures / f"workflow-canceled-{phone}.png")
+
+
+def test_workflow_with_a_revoked_step_can_still_be_canceled(open_page: Open, shop: Shop) -> None:  # noqa: F811  a fixture
+    members = group(shop.part("idle"), shop.part("idle"), app=shop.app).apply_async()
+    shop.client.revoke_tasks([members[0].id])
+    page = open_page(f"#/tasks?id={members[1].id}&vhost={shop.vhost}")
+    page.locator(".workflow-progress").get_by_text("canceled").wait_for()
+    page.get_by_role("button", name="Cancel workflow…").click()
+    page.get_by_role("dialog").get_by_role("button", name="Cancel workflow").click()
+    page.get_by_text("The workflow was canceled.").wait_for()

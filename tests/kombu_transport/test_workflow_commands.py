@@ -11,7 +11,8 @@ from click.testing import CliRunner
 
 from broker.actions.tasks import dismiss, revoke
 from broker.actions.tasks.list_workflows import ListWorkflows
-from broker.cli import cli
+from broker.cli import action_commands, cli
+from broker.tasks.cancel import cancel_workflow
 from broker.tasks.cancellations import canceled_among
 from broker.tasks.workflow.status import read_status
 from broker.wire.tasks import TaskFilter
@@ -120,6 +121,7 @@ def test_revoke_of_a_sent_step_leaves_the_other_steps(shop, task, idle):
     }
     assert runnable(shop, idle) == [second]
     assert not canceled_among(shop.client, [first, members.id])
+    assert not shop.stages(first, bool).is_canceled
 
 
 def test_revoke_of_an_unsent_middle_step_needs_the_workflow_option(shop, task, idle):
@@ -130,6 +132,46 @@ def test_revoke_of_an_unsent_middle_step_needs_the_workflow_option(shop, task, i
     answer = task("revoke", "--workflow", last.parent.id, last.parent.parent.id, "--yes", "--json")
     assert (answer.code, [each["id"] for each in answer.json["workflows"]]) == (0, [last.id])
     assert not runnable(shop, idle)
+
+
+def test_steps_that_are_listed_with_their_workflow_count_once(shop, task, idle):
+    last = chain(shop.part(idle), group(shop.part(), shop.part()), shop.part(), shop.part())
+    last = last.apply_async()
+    members = last.parent.parent
+    ids = members.parent.id, members.id, last.parent.id, last.id
+    expected = [{"id": last.id, "waiting": {"shop.part": 1}, "running": {}, "others": []}]
+    for option in ("--dry-run", "--yes"):
+        answer = task("revoke", *ids, option, "--json")
+        assert (answer.code, answer.json["removed"], answer.json["workflows"]) == (0, 1, expected)
+
+
+@pytest.mark.parametrize("ends", [False, True])
+def test_workflow_advances_during_the_prompt(shop, task, idle, gate, monkeypatch, ends):
+    id = chain(shop.part(gate=str(gate)), shop.part("celery" if ends else idle)).apply_async().id
+
+    def advance(question, **_):
+        assert question == "Cancel 1 workflow?"
+        gate.touch()
+        wait_for(shop, id, done=1 + ends, running=[])
+
+    monkeypatch.setattr(action_commands, "confirm", advance)
+    answer = task("revoke", id, "--json")
+    reported, canceled = [e["id"] for e in answer.json["workflows"]], [] if ends else [id]
+    assert reported == list(canceled_among(shop.client, [id])) == canceled
+    assert answer.code == ends and not runnable(shop, idle)
+
+
+def test_failed_workflow_offers_no_retry_once_it_is_canceled(shop, task):
+    last = chain(shop.part(how="fail"), shop.part()).apply_async()
+    wait_for(shop, last.id, is_finished=True)
+
+    def offers():
+        stages = shop.stages(last.parent.id, bool)
+        return stages.state, stages.failed_steps, stages.is_canceled
+
+    assert offers() == ("failure", 1, False) and "to retry" in task("show", last.parent.id).text
+    cancel_workflow(shop.client, last.id)
+    assert offers() == ("failure", 0, True)
 
 
 def test_workflow_option_cancels_from_a_finished_step(shop, post, gate, single):
@@ -183,6 +225,13 @@ def test_unconfirmed_cancellation_is_incomplete(shop, idle, task, monkeypatch):
 def test_workflow_is_found_in_a_long_list(shop, task, idle, verb):
     id, others = send(shop, "chord", idle).id, [str(uuid.uuid4()) for _ in range(1100)]
     answer = task(verb, *others, id, "--yes", "--json")
+    assert (answer.json["removed"], answer.json["not_found"]) == (2, others)
+
+
+@pytest.mark.parametrize("verb", ["revoke", "dismiss"])
+def test_lines_that_xargs_does_not_split_are_separate_ids(shop, task, idle, verb):
+    id, others = send(shop, "chord", idle).id, [str(uuid.uuid4()) for _ in range(120)]
+    answer = task(verb, "\r".join([*others, "", id, ""]), "--yes", "--json")
     assert (answer.json["removed"], answer.json["not_found"]) == (2, others)
 
 
@@ -245,6 +294,13 @@ def test_command_and_route_show_the_same_status(single, shop, task, idle):
     assert unknown.code == 1 and "unknown" in unknown.text and "Incomplete: " in unknown.text
 
 
+def test_replaced_task_shows_steps_instead_of_a_checkpoint(shop, task, idle):
+    id = shop.step("replace", shop.part(idle) | shop.part()).delay().id
+    wait_for(shop, id, done=1)
+    text = task("show", id).text
+    assert "1 of 3 steps" in text and "checkpoint" not in text
+
+
 # --- the list -----------------------------------------------------------------------------
 
 
@@ -293,7 +349,8 @@ def test_canceled_workflow_is_not_listed_as_failed(shop, task, idle):
     assert "to retry" not in task("show", failed.step.task_id).text
 
 
-def test_list_with_a_gap_exits_with_1(shop, task, idle):
-    chain(shop.part(idle).set(serializer="pickle"), shop.part()).apply_async()
-    answer = task("workflows")
-    assert answer.code == 1 and "Incomplete: " in answer.text
+def test_gap_is_stated_without_failing_the_command(shop, task, idle):
+    rest = group(shop.part(), shop.part(), app=shop.app)
+    id = chain(shop.part(idle).set(serializer="pickle"), rest).apply_async().id
+    for answer in (task("workflows"), task("status", id)):
+        assert answer.code == 0 and "Incomplete: " in answer.text

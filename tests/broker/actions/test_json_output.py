@@ -170,6 +170,7 @@ KEYS = {
         *("returned", "lost", "tasks", "went_back"),
     },
     "task stages t": {
+        "is_canceled",
         "state",
         "sentence",
         "states",

@@ -135,7 +135,7 @@ def stalled_chord(site):
     id = eventually(warning, WAIT_S, "the claim to be released")[1]
     site.reboot("n1")
     assert warning()[1] == id and site.nodes[0].metric("raftmq_stalled_chords") == 1
-    assert id in site.run("task workflows --json")
+    assert site.run("task status --workflow", id).split()[0] in site.run("task workflows")
     assert "All parts have been counted" in site.attempt("task show", id).stdout
     yield
     hang.unlink()
