@@ -4,13 +4,14 @@ import sys
 from pathlib import Path
 
 import pytest
-from celery import Celery
+from celery import Celery, chord
 from click.testing import CliRunner
 
 from broker.cli import cli
 from broker.client import Client
 from broker.errors import AccessRefused
 from broker.tasks.repair.erase import erase_runs
+from broker.tasks.workflow.status import read_status
 from broker.testing.celery_worker import running_worker
 from raftmq import TaskFilter
 from tests.support.cluster import NODES, READY_S, eventually, python_environment
@@ -53,6 +54,20 @@ def state_of(cluster: MixedVersionCluster, id: str) -> list[object]:
         ]
 
 
+def send_workflow(cluster: MixedVersionCluster) -> str:
+    with Celery(broker=cluster.url, backend=cluster.url, set_as_current=False) as app:
+        first, *parts, last = (app.signature("step", queue="idle") for _ in range(4))
+        return (first | chord(parts, last, app=app)).delay().id
+
+
+def check_workflow_is_found(url: str, id: str) -> None:
+    shown = CliRunner().invoke(cli, ["task", "show", id, "--url", url])
+    assert shown.exit_code == 0 and "queue idle" in shown.output, shown.output
+    with Client(url) as client:
+        status = read_status(client, id)
+    assert (status.state, status.done, status.total, status.gaps) == ("queued", 0, 4, [])
+
+
 def test_replica_state_stays_consistent_during_and_after_upgrade(tmp_path: Path) -> None:
     try:
         code = check_out(tmp_path / "earlier")
@@ -66,6 +81,9 @@ def test_replica_state_stays_consistent_during_and_after_upgrade(tmp_path: Path)
         replace(cluster, "n1", kill=False)
         for name in names:
             run_workload(cluster, tmp_path, name)
+        workflow = send_workflow(cluster)
+        for node in ("n1", "n2"):
+            check_workflow_is_found(cluster.url_of(node), workflow)
         # Audits compare replicas only while both versions have the same `HASH_FORMAT`.
         assert state_of(cluster, "n1") == state_of(cluster, "n2")
         assert not any(node.metric("raftmq_audits_different_total") for node in cluster.nodes)
@@ -88,6 +106,13 @@ def test_replica_state_stays_consistent_during_and_after_upgrade(tmp_path: Path)
             }
             assert {deploy.name for deploy in client.tasks.deploys()} == set(names)
             assert client.queue_keys("celery").limits
+        check_workflow_is_found(cluster.url, workflow)
+        cluster.restart("n1")
+        cluster.wait_ready()
+        finalize(cluster, tmp_path)
+        with Client(cluster.url) as client:
+            assert any(page.messages for page in client._find_linked([workflow], (), 1))
+        check_workflow_is_found(cluster.url, workflow)
         with log_in(cluster, "new", PASSWORD) as client:
             client.set_security(True)
         for name in names:
