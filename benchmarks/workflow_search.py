@@ -20,7 +20,7 @@ from benchmarks.history import running
 from benchmarks.meter import process_cpu_s, resident_mb
 from benchmarks.optimized_python import describe_python, run_optimized
 from benchmarks.timed_cluster import TimedCluster
-from broker.actions.tasks.show_timeline import ShowStages, ShowTimeline
+from broker.actions.tasks.show_timeline import LISTED_DEFAULT, read_timeline_and_stages
 from broker.client import Client, Content
 from broker.errors import NotFound
 from broker.protocol import task_key
@@ -66,9 +66,10 @@ def publish(client: Client, count: int, queues: int) -> None:
 def show(client: Client, id: str) -> list[str]:
     """Read what `raftmq task show` does, and return the gaps."""
     try:
-        return ShowTimeline(id).act(client).gaps + ShowStages(id).act(client).gaps
+        story, stages = read_timeline_and_stages(client, id, LISTED_DEFAULT)
     except NotFound as error:
         return [str(error)]
+    return story.gaps + (stages.gaps if stages else ["no stages"])
 
 
 READERS: dict[str, Callable[[Client, str], list[str]]] = {

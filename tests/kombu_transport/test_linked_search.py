@@ -1,13 +1,14 @@
-"""Tests that real workflows are found although a node cannot parse their messages."""
+"""Tests of searching the queues for real workflows, which no worker runs."""
 
 import pytest
 from celery import Celery, chain, chord, group
 
-from broker.actions.tasks.show_timeline import ShowTimeline
+from broker.actions.tasks.show_timeline import ShowStages, ShowTimeline, read_timeline_and_stages
 from broker.client import Client
 from broker.tasks.workflow.history import SearchBudget
 from broker.tasks.workflow.queues import QueueReader
 from broker.tasks.workflow.status import read_status
+from broker.wire.linked import LinkedPage
 
 pytestmark = pytest.mark.slow
 
@@ -42,3 +43,28 @@ def test_task_that_polls_for_a_chord_is_found(app, client, tmp_path, setting):
     reader = QueueReader(client, SearchBudget())
     for found in (reader.leading_to(body.id), reader.linked([body.parent.id])):
         assert "celery.chord_unlock" in {each.task for each in found}
+
+
+def test_timeline_and_stages_read_the_members_of_a_chord_once(app, client, monkeypatch):
+    id = chord([app.signature("part") for _ in range(300)], app.signature("total")).delay().id
+    timeline, stages = ShowTimeline(id).act(client), ShowStages(id).act(client)
+    search, read = client._find_linked, []
+
+    def count(*arguments):
+        pages = search(*arguments)
+        read.extend(each for page in pages for each in page.messages)
+        return pages
+
+    monkeypatch.setattr(client, "_find_linked", count)
+    story, workflow = read_timeline_and_stages(client, id, 20)
+    assert 300 <= len(read) < 400
+    assert (story.header.size, story.gaps) == (timeline.header.size, timeline.gaps) == (300, [])
+    assert workflow.states == stages.states == {"waiting": 300, "not_sent": 1}
+
+
+def test_stages_are_shown_if_the_index_catches_up_meanwhile(app, client, monkeypatch):
+    id = (app.signature("first") | app.signature("last")).delay().id
+    search, behind = client._find_linked, [[LinkedPage([], None, 0, 0, 0)]] * 2
+    monkeypatch.setattr(client, "_find_linked", lambda *a: behind.pop() if behind else search(*a))
+    _, stages = read_timeline_and_stages(client, id, 20)
+    assert stages.states == {"waiting": 1, "not_sent": 1}

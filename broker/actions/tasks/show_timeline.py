@@ -1,8 +1,10 @@
 """The actions that return the timeline of a task or group, and the stages of its workflow."""
 
+from contextlib import suppress
 from typing import Annotated, Final
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from broker.actions.action import ReadAction
 from broker.actions.fields import InCommand
@@ -13,7 +15,8 @@ from broker.tasks.workflow.views import Story
 from broker.wire.access import Role
 lazy from broker.actions.tasks.stages_as_text import stages_text
 lazy from broker.client import Client
-lazy from broker.tasks.workflow.builder import TimelineBuilder
+lazy from broker.tasks.workflow.builder import TimelineBuilder, UnknownId
+lazy from broker.tasks.workflow.queues import Searches
 lazy from broker.tasks.workflow.reader import WorkflowReader
 
 LISTED_DEFAULT: Final = 20
@@ -72,6 +75,24 @@ class ShowStages(ReadAction):
 
     def text(self, answer: WorkflowStages) -> str:
         return stages_text(answer)
+
+
+def read_timeline_and_stages(
+    client: Client, id: str, limit: int
+) -> tuple[Story, WorkflowStages | None]:
+    """Return the results of both actions, but read the queued members of a group only once.
+
+    The timeline comes second, because it only needs the queues to be read before the history.
+    """
+    id, stages = _checked_id(id), None
+    searches: Searches = {}
+    with suppress(UnknownId):
+        stages = WorkflowReader(client, id, searches=searches).read()
+    story = TimelineBuilder(client, id, limit, searches=searches).build()
+    try:  # the nodes may have indexed the ID since
+        return story, stages or WorkflowReader(client, id).read()
+    except UnknownId as error:  # a group may be known only to the result store
+        return replace(story, gaps=list(dict.fromkeys((*story.gaps, *error.gaps)))), None
 
 
 def _checked_id(id: str) -> str:

@@ -28,7 +28,7 @@ from broker.tasks.workflow.graph import Graph
 from broker.tasks.workflow.groups import GroupCollector
 from broker.tasks.workflow.history import HistoryReader, SearchBudget
 from broker.tasks.workflow.later_steps import RemainderReader
-from broker.tasks.workflow.queues import QueueReader
+from broker.tasks.workflow.queues import QueueReader, Searches
 from broker.tasks.workflow.steps import Layout
 from broker.tasks.workflow.summaries import (
     events_of,
@@ -80,14 +80,19 @@ class TimelineBuilder:
     """Builds the timeline for a single ID."""
 
     def __init__(
-        self, client: Client, id: str, limit: int, past: HistoryReader | None = None
+        self,
+        client: Client,
+        id: str,
+        limit: int,
+        past: HistoryReader | None = None,
+        searches: Searches | None = None,
     ) -> None:
         """Prepare a timeline with at most `limit` tasks in each list, in the budget of `past`."""
         self._client, self._full_id, self._limit = client, id, limit
         self._id = sanitize_name(id)  # as traces have it
         self._past = past or HistoryReader(client, SearchBudget())
         self._limits = self._past.limits
-        self._now = QueueReader(client, self._limits)
+        self._now = QueueReader(client, self._limits, searches)
         self._now_ms = int(time.time() * 1000)
 
     def build(self) -> Story:

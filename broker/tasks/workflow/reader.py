@@ -29,7 +29,7 @@ from broker.tasks.workflow.history import (
     read_graph,
 )
 from broker.tasks.workflow.layout import lay_out
-from broker.tasks.workflow.queues import QueueReader
+from broker.tasks.workflow.queues import QueueReader, Searches
 from broker.tasks.workflow.stage_views import STOPPING, WorkflowStages
 from broker.tasks.workflow.traces import Trace
 from broker.tasks.workflow.views import UNLOCK
@@ -65,11 +65,12 @@ class WorkflowReader:
         id: str,
         limits: SearchBudget | None = None,
         failures_max: int = FAILURES_MAX,
+        searches: Searches | None = None,
     ) -> None:
         self._client, self._id, self._limits = client, id, limits or SearchBudget()
         self._failures_max = failures_max
         self._past = HistoryReader(client, self._limits)
-        self._now = QueueReader(client, self._limits)
+        self._now = QueueReader(client, self._limits, searches)
         self._traces: dict[object, Trace] = {}
         self._ids: set[str] = set()
         self._roots: dict[str, None] = {}
