@@ -21,6 +21,13 @@ def idle(single, tmp_path):
         yield shop
 
 
+def read_counting_requests(client, ids):
+    calls, call = [], Session.call
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Session, "call", lambda *given: calls.append(given[0]) or call(*given))
+        return [each.status.total for each in resolve_ids(client, ids)], calls.count(client)
+
+
 def check_batch(client, ids):
     def timeless(found):  # a message's times vary by a few milliseconds between requests
         waiting = {(each.task_id, each.message_id, each.state) for each in found.waiting}
@@ -44,12 +51,14 @@ def test_batch_finds_succeeded_and_failed_workflows(single, tmp_path):
         ids = [build(shop, shape, **how).apply_async().id for shape in USUAL for how in ways]
         assert {finished(shop, id).state for id in ids} == {"succeeded", "failed"}
         check_batch(shop.client, ids)
+        ids = [finished(shop, build(shop, "chain").apply_async().id).id for _ in range(4)]
+        totals, requests = read_counting_requests(shop.client, ids)
+        assert totals == [3] * 4 and requests <= 9
 
 
 def test_batch_takes_the_requests_of_one_workflow_up_to_its_limit(idle, monkeypatch):
-    ids, calls, call = [build(idle, "chain").apply_async().id for _ in range(15)], [], Session.call
-    monkeypatch.setattr(Session, "call", lambda *given: calls.append(given) or call(*given))
-    assert [each.status.total for each in resolve_ids(idle.client, ids)] == [3] * 15
-    assert len(calls) <= 6
+    ids = [build(idle, "chain").apply_async().id for _ in range(15)]
+    totals, requests = read_counting_requests(idle.client, ids)
+    assert totals == [3] * 15 and 0 < requests <= 6
     monkeypatch.setattr(step_batch, "BATCH_TASKS_MAX", 14)
     assert [len(list(resolve_ids(idle.client, some))) for some in (ids, ids[1:])] == [0, 14]

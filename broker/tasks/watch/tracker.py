@@ -39,6 +39,8 @@ LINK_IDS_MAX: Final = 20
 """Maximum number of IDs by which a workflow's runs are followed."""
 BATCH_MAX: Final = 100
 """Maximum number of workflows that are read together."""
+UNKNOWN_BATCH_MAX: Final = 10
+"""The same for IDs that were not found, of which each takes requests of its own."""
 UNREAD: Final = "The workflow has not been read yet, so `done` may be too low."
 
 
@@ -116,6 +118,7 @@ class Tracker:
         self._completed_at = self._outcome = None
         self.not_before = now + min(PAUSE_PER_READING * cost_s, RECHECK_MAX_S)
         if status.state is WorkflowState.UNKNOWN:
+            self.batch_max = min(self.batch_max, UNKNOWN_BATCH_MAX)
             self.gives_up_at = min(
                 self.gives_up_at, now + (LOST_S if self._was_known else MISSING_S)
             )

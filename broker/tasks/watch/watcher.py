@@ -35,7 +35,7 @@ from broker.tasks.task_list import views as listed
 from broker.tasks.task_list.on_workers import read_on_workers
 from broker.tasks.watch.tracker import BATCH_MAX, Tracker, Urgency
 from broker.tasks.workflow.own_progress import ReadResult, read_running
-from broker.tasks.workflow.status import LISTED_MAX, Workflow, resolve_ids
+from broker.tasks.workflow.status import LISTED_MAX, IdKind, Workflow, resolve_ids
 from broker.tasks.workflow.status_views import RunningStep, WorkflowStatus
 from broker.tasks.workflow.views import TaskLine
 from broker.wire.live_tasks import REVOKED, LiveFilter
@@ -293,6 +293,8 @@ class Watcher:
         try:
             for reading in resolve_ids(self._connect(), list(batch), self._read_result):
                 self._adopt(unread.pop(reading.status.id), reading, cost() / len(batch))
+                if reading.kind is IdKind.UNKNOWN:  # it has been searched for separately
+                    self._credit_s -= BATCH_COST_S
         except Exception as raised:  # noqa: BLE001  passed on
             error = raised
         with self._lock:

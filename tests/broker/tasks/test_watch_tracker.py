@@ -113,6 +113,12 @@ def test_reading_for_new_link_id_waits_for_poll_that_lacks_it():
     assert watched.tracker.due.urgency is Urgency.OUTDATED and not watched.is_followed
 
 
+def test_unknown_id_is_read_in_small_batches_until_it_is_found():
+    tracker = read(Tracker("c", 0), "", state=WorkflowState.UNKNOWN)
+    assert tracker.batch_max == module.UNKNOWN_BATCH_MAX
+    assert read(tracker, "").batch_max >= module.BATCH_MAX
+
+
 def test_waiting_is_not_charged_as_cost():
     cost = watcher._start_meter(0)
     time.sleep(0.05)
