@@ -171,7 +171,7 @@ def test_failed_workflow_offers_no_retry_once_it_is_canceled(shop, task):
 
     assert offers() == ("failure", 1, False) and "to retry" in task("show", last.parent.id).text
     cancel_workflow(shop.client, last.id)
-    assert offers() == ("failure", 0, True)
+    assert offers() == ("failure", 0, True) and "to retry" not in task("show", last.parent.id).text
 
 
 def test_workflow_option_cancels_from_a_finished_step(shop, post, gate, single):
