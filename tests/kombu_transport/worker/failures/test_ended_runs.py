@@ -231,7 +231,8 @@ def test_lost_task_is_kept_if_its_worker_dies_while_calling_errbacks(site):
 @pytest.mark.parametrize("has_ended", [True, False], ids=["ended", "running"])
 def test_cut_off_worker_completes_the_loss_that_a_dead_worker_has_claimed(site, has_ended):
     task = site.task("end", "wait", "").on_error(site.task("deadly_errback"))
-    first = (task.on_error(site.task("part", "undo")) | site.task("part", "next")).delay().parent
+    last = (task.on_error(site.task("part", "undo")) | site.task("part", "next")).delay()
+    first = last.parent
     eventually(site.runs, 30, "the run")
     cut_off, gate = site.worker, Path(f"{site.path}.gate")
     cut_off.process.send_signal(signal.SIGSTOP)  # its pool process continues
@@ -244,6 +245,8 @@ def test_cut_off_worker_completes_the_loss_that_a_dead_worker_has_claimed(site, 
     gate.touch()
     site.settle(lambda: "undo" in site.runs() and not site.kept())
     assert sorted(site.states(first)) == ["lost", "success"]
+    leading = site.client.tasks.runs(TaskFilter(leads_to=last.id))
+    assert sorted(run.state for run in leading) == ["lost", "success"]
     assert run_again(site.client, TaskFilter(task="end"))["sent"] == 0
     assert site.runs() == ["run0", "undo"]
 
