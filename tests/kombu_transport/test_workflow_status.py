@@ -223,6 +223,9 @@ def test_reused_id_stands_for_its_latest_workflow(shop: Shop) -> None:
     def send(first: Any) -> str:
         return (first | shop.part() | shop.part().set(task_id="reused")).apply_async().id
 
+    finished(shop, shop.part().apply_async(task_id="reused").id)
+    send(shop.part(how="fail"))
+    eventually(lambda: read_status(shop.client, "reused").failures, 20, "the failure")
     assert brief(finished(shop, send(shop.part()))) == ("succeeded", 3, 3, True)
     assert brief(finished(shop, send(shop.part(how="fail")))) == ("failed", 0, 3, True)
     parts = group(shop.part(), shop.part())
@@ -230,6 +233,19 @@ def test_reused_id_stands_for_its_latest_workflow(shop: Shop) -> None:
     found = resolve_id(shop.client, send(shop.part("unread")))
     assert (found.kind, brief(found.status)) == (IdKind.UNSENT, ("queued", 0, 3, False))
     assert len(resolve_id(shop.client, send(shop.part("unread"))).waiting) == 2
+
+
+def test_chain_that_reuses_all_of_its_ids_starts_over(shop: Shop) -> None:
+    def outcome(how: str) -> tuple[str, int, int | None, bool]:
+        steps = shop.part(how=how), *(shop.part() for _ in range(9))
+        again = chain(each.set(task_id=f"again-{at}") for at, each in enumerate(steps))
+        id = again.apply_async().id
+        eventually(lambda: not any(shop.client.find_tasks(["again-0"]).values()), 20, "a run")
+        return brief(finished(shop, id))
+
+    assert outcome("") == ("succeeded", 10, 10, True)
+    assert outcome("fail") == ("failed", 0, 10, True)
+    assert outcome("") == ("succeeded", 10, 10, True)
 
 
 def test_long_chain_has_its_total_throughout(shop: Shop) -> None:

@@ -36,15 +36,10 @@ from broker.tasks.workflow.history import (
 )
 from broker.tasks.workflow.own_progress import ReadResult, read_outcome
 from broker.tasks.workflow.queues import QueueReader
+from broker.tasks.workflow.reused_ids import without_earlier_uses
 from broker.tasks.workflow.stage_views import STOPPING
 from broker.tasks.workflow.step_batch import BatchPart, MessageTracer, Traced, later_ids
-from broker.tasks.workflow.traces import (
-    Trace,
-    age_key,
-    is_replaced,
-    trace_of_message,
-    without_earlier_uses,
-)
+from broker.tasks.workflow.traces import Trace, age_key, is_replaced, trace_of_message
 from broker.tasks.workflow.views import UNLOCK, TaskLine
 from broker.wire.queues import MessageView
 from broker.wire.task_ends import sanitize_name

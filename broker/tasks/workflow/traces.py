@@ -232,39 +232,6 @@ def in_order(traces: Iterable[Trace]) -> list[Trace]:
     return sorted(found, key=age_key)
 
 
-def without_earlier_uses(id: str, traces: list[Trace]) -> list[Trace]:
-    """Omit the workflows that had ended when another was sent with the same ID for its last step.
-
-    Within one workflow, each step shares some other ID with an earlier one, or is its child.
-    """
-
-    def is_last(trace: Trace) -> bool:
-        """A message's publish time is too coarse to compare with that of a run."""
-        line = trace.line
-        return not line.ended_ms and (line.state in views.IN_PROGRESS or not line.sent_ms)
-
-    def is_linked(trace: Trace, ids: set[str]) -> bool:
-        return trace.line.parent_id in ids or not ids.isdisjoint(trace.ids - {id})
-
-    ordered = sorted(traces, key=lambda each: (is_last(each), age_key(each)))
-    start, has_step, known = 0, False, set[str]()
-    for at, trace in enumerate(ordered):
-        if any(each.task_id == id and each.task != views.GROUP for each in trace.followers):
-            start = at if has_step and not is_linked(trace, known) else start
-            has_step = True
-        if is_last(trace):
-            break
-        known |= trace.ids
-    if not start:
-        return traces
-    earlier, later = ordered[:start], ordered[start:]
-    ended_ms = max(each.line.ended_ms or 0 for each in earlier)
-    ids = set[str]().union(*(each.ids for each in earlier)) - {id}
-    overlaps = any(is_linked(t, ids) or (t.line.ended_ms or ended_ms) < ended_ms for t in later)
-    is_replacement = any(not t.line.ended_ms and t.line.parent_id == id for t in earlier)
-    return traces if overlaps or is_replacement else later
-
-
 def is_redelivery(line: TaskLine, last: TaskLine) -> bool:
     """Return whether `line` has the message that was requeued after the run `last`."""
     is_same = last.retries == line.retries and (line.sent_ms or 0) <= (last.ended_ms or 0)
