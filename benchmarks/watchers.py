@@ -16,10 +16,11 @@ import asyncio
 import multiprocessing
 import os
 import random
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 
 from celery import Celery, chain
@@ -146,6 +147,7 @@ class Scenario:
 
 def _run(given: argparse.Namespace, *, is_watched: bool) -> tuple[Scenario, list[list[float]]]:
     with (
+        redirect_stdout(sys.stderr),  # the worker's log
         tempfile.TemporaryDirectory(prefix="raftmq-watchers-") as name,
         quietly_running(Cluster(Path(name), shards=8)) as cluster,
     ):
