@@ -74,7 +74,7 @@ class Scenario:
             with self._working(), self._measuring("Running"):
                 while not self._has_ended():  # noqa: ASYNC110
                     await asyncio.sleep(1)
-            await asyncio.gather(*loops)
+                await asyncio.gather(*loops)  # stopping the worker blocks the event loop
 
     def _send(self, sender: Celery, number: int) -> str:
         given, chance = self._given, random.Random(number)
