@@ -108,9 +108,8 @@ def test_workflow_retry_reports_revoked_step_of_chain(shop):
     result = shop.run(shop.price.s(1).set(countdown=600, task_id="first") | shop.double.s())
     shop.client.revoke_tasks(["first"])
     assert history_of(shop.client, "first", 1) == ["revoked"]
-    assert_incomplete(shop, "first", "step lifecycle.price was revoked")
-    # A node removes a task without reading its body, so nothing leads to the chain's last ID.
-    assert_incomplete(shop, result.id, "the workflow's history is incomplete")
+    for id in ("first", result.id):
+        assert_incomplete(shop, id, "step lifecycle.price was revoked")
 
 
 def test_workflow_retry_reports_expired_next_step(shop):
