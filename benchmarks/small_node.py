@@ -14,7 +14,8 @@ from raftlog.log import Log
 RETENTION_MS = 60_000
 LOG_TAIL_BYTES = 32 << 10
 LIMITS = {
-    "broker.server.audit_writer.AUDIT_ACTIONS_KEPT": 20,
+    "broker.wire.access.AUDIT_ACTIONS_KEPT": 20,
+    "broker.wire.access.AUDIT_REVOCATIONS_KEPT": 20,
     "broker.core.structures.entry_times.SAMPLES_MAX": 128,
     "broker.core.structures.entry_times._THINNED_MAX": 96,
     "broker.services.history.recent_failures.FAILED_IDS_MAX": 20,

@@ -4,7 +4,7 @@ Users are stored on the metadata shard. Each operation is defined next to its co
 """
 
 from collections.abc import Mapping
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 from typing import Any, Final
 
 import msgspec
@@ -210,13 +210,35 @@ class AuditRecord(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the action or login was rejected."""
         return self.outcome.startswith("refused")
 
+    @property
+    def ring(self) -> AuditRing:
+        if self.is_refused:
+            return AuditRing.REJECTIONS
+        is_revocation = self.did in (CANCEL_WORKFLOW, REVOKE_TASKS)
+        return AuditRing.REVOCATIONS if is_revocation else AuditRing.ACTIONS
+
+
+CANCEL_WORKFLOW: Final = "cancel workflow"
+REVOKE_TASKS: Final = "revoke tasks"
 
 AUDIT_ACTIONS_KEPT: Final = 1000
+AUDIT_REVOCATIONS_KEPT: Final = 200
 AUDIT_REJECTIONS_KEPT: Final = 200
-"""Number of recent audit records that are available for viewing.
+"""Number of recent audit records that are available for viewing."""
 
-Rejected attempts have a separate limit, so that they cannot evict the records of completed actions.
-"""
+
+class AuditRing(Enum):
+    """Records that share a limit. What applications do often must not evict operators' actions."""
+
+    ACTIONS = auto()
+    REVOCATIONS = auto()
+    REJECTIONS = auto()
+
+    @property
+    def limit(self) -> int:
+        if self is AuditRing.ACTIONS:
+            return AUDIT_ACTIONS_KEPT
+        return AUDIT_REJECTIONS_KEPT if self is AuditRing.REJECTIONS else AUDIT_REVOCATIONS_KEPT
 
 
 class LoggedOut(msgspec.Struct, frozen=True, kw_only=True):

@@ -21,9 +21,10 @@ from broker.core.sessions.purge_records import CombinedSteps, PurgeRecords
 from broker.core.sessions.sessions import LocalSession, LocalSessions
 from broker.text.redaction import MASK
 from broker.wire.access import (
-    AUDIT_ACTIONS_KEPT,
-    AUDIT_REJECTIONS_KEPT,
+    CANCEL_WORKFLOW,
+    REVOKE_TASKS,
     AuditRecord,
+    AuditRing,
     PasswordHash,
     Role,
 )
@@ -33,7 +34,6 @@ from broker.wire.keys import PurgeStep
 from broker.wire.running_tasks import AUDIT_NAMES, CHANGES, INBOX_KEY, decode_request
 from broker.wire.task_ends import DESCRIPTION_KEY, RESULT_KEY
 
-CANCEL_WORKFLOW: Final = "cancel workflow"
 AUDITED_KEYS: Final = (INBOX_KEY, TAIL_KEY)
 
 ADMIN_ACTIONS: Final[Mapping[type, str]] = {
@@ -62,7 +62,7 @@ ADMIN_ACTIONS: Final[Mapping[type, str]] = {
     p.RemoveMessages: "delete messages",
     p.WakeMessages: "requeue messages",
     p.MoveMessages: "move messages",
-    p.RevokeTasks: "revoke tasks",
+    p.RevokeTasks: REVOKE_TASKS,
     p.DismissTasks: "dismiss tasks",
     p.BreakLock: "break lock",
     p.FlushCache: "flush cache",
@@ -346,8 +346,9 @@ RECORDS: Final = "audit"
 
 def merge_recent_records(records: Mapping[str, Iterable[AuditRecord]]) -> list[AuditRecord]:
     """Merge the recent audit records of several nodes, newest first."""
-    both = [record for of_node in records.values() for record in of_node]
-    both.sort(key=lambda record: record.at, reverse=True)
-    done = [record for record in both if not record.is_refused][:AUDIT_ACTIONS_KEPT]
-    refused = [record for record in both if record.is_refused][:AUDIT_REJECTIONS_KEPT]
-    return sorted(done + refused, key=lambda record: record.at, reverse=True)
+    found = [record for of_node in records.values() for record in of_node]
+    found.sort(key=lambda record: record.at, reverse=True)
+    kept: list[AuditRecord] = []
+    for ring in AuditRing:
+        kept += [record for record in found if record.ring is ring][: ring.limit]
+    return sorted(kept, key=lambda record: record.at, reverse=True)

@@ -8,9 +8,15 @@ from pathlib import Path
 
 import pytest
 
+from broker.core.sessions.audit_log import merge_recent_records
 from broker.server.audit_writer import FILE, FILE_RECORDS_MAX, MERGE_WINDOW_S, AuditWriter
 from broker.server.log_format import configure_logging
-from broker.wire.access import AUDIT_ACTIONS_KEPT, AUDIT_REJECTIONS_KEPT, AuditRecord
+from broker.wire.access import (
+    AUDIT_ACTIONS_KEPT,
+    AUDIT_REJECTIONS_KEPT,
+    AUDIT_REVOCATIONS_KEPT,
+    AuditRecord,
+)
 
 BEGAN = datetime(2030, 1, 1, 12, tzinfo=UTC)
 
@@ -98,6 +104,19 @@ def test_rejections_do_not_evict_successful_changes(time: Time) -> None:
     kept = audit.records()
     assert len(kept) == AUDIT_ACTIONS_KEPT + AUDIT_REJECTIONS_KEPT
     assert sum(record.did == "delete user" for record in kept) == AUDIT_ACTIONS_KEPT
+
+
+def test_cancellations_do_not_evict_other_changes(time: Time) -> None:
+    audit = AuditWriter(clock=time)
+    audit.write(time.record("delete user", name="bob"))
+    for number in range(AUDIT_ACTIONS_KEPT):
+        time.now_s += 1
+        audit.write(time.record("cancel workflow", id=str(number)))
+        audit.write(time.record("revoke tasks", keys=1))
+    first, *others = audit.records()
+    assert (first.did, len(others)) == ("delete user", AUDIT_REVOCATIONS_KEPT)
+    merged = merge_recent_records(dict.fromkeys("abcdef", others) | {"g": [first]})
+    assert (merged[-1], len(merged)) == (first, AUDIT_REVOCATIONS_KEPT + 1)
 
 
 @pytest.mark.parametrize("outcome", ["not answered: the client disconnected", "failed: OSError"])
