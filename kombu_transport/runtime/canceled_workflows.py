@@ -39,7 +39,7 @@ lazy from kombu_transport.url import address_of
 
 _CHECKED: Final = "raftmq_checked"  #: a message property
 _LINKS: Final = "raftmq_whole_links"  #: a request attribute
-_VHOST: Final = "_raftmq_vhost"  #: an application's attribute
+_VHOST: Final = "_raftmq_vhost"  #: an application's attribute, with the URL that it is from
 
 _writing: Final = allocate_lock()  #: workers in threads share the table
 
@@ -95,19 +95,20 @@ def is_any_canceled(app: Any, ids: Iterable[str]) -> bool:
         checksum = crc32(id.encode("utf-8", "backslashreplace"))
         if not table[FILTER_AT + checksum % FILTER_BYTES] & 1 << (checksum >> 29):
             continue
-        vhost = getattr(app, _VHOST, None) or _note_vhost(app)
-        start = _bucket_of(hash := id_hash(vhost, id))
+        start = _bucket_of(hash := id_hash(_vhost_of(app), id))
         at = table.find(hash, start, start + BUCKET_BYTES)
         if at >= 0 and _time_at(table, at, hash) > encode_time(time.time() - KEEP_S):
             return True
     return False
 
 
-def _note_vhost(app: Any) -> str:
-    with app.connection_for_read() as connection:  # does not connect
-        is_ours = has_raftmq_transport(connection)
-        vhost: str = address_of(connection, password="").vhost if is_ours else "\0"
-    setattr(app, _VHOST, vhost)
+def _vhost_of(app: Any) -> str:
+    url, vhost = getattr(app, _VHOST, (None, ""))
+    if not vhost or url != app.conf.broker_read_url:  # the pytest fixtures change it for each test
+        with app.connection_for_read() as connection:  # does not connect
+            is_ours = has_raftmq_transport(connection)
+            vhost = address_of(connection, password="").vhost if is_ours else "\0"
+        setattr(app, _VHOST, (app.conf.broker_read_url, vhost))
     return vhost
 
 
@@ -130,6 +131,17 @@ def keep_links(context: Any) -> None:
     """Keep a request in its workflow, before its chain or chord is cut to report its outcome."""
     if _LINKS not in (fields := vars(context)):
         fields[_LINKS] = {"chain": copy(fields.get("chain")), "chord": fields.get("chord")}
+
+
+def adjust_links_if_canceled(app: Any, context: Any) -> None:
+    """After a canceled step has returned, drop its callbacks, and restore a chain that it dropped.
+
+    Its successor must be sent, because the later steps get their states when that is revoked.
+    """
+    if is_canceled(app, context):
+        context.callbacks = None
+        if not context.chain and _LINKS in vars(context):
+            context.chain = copy(vars(context)[_LINKS]["chain"])
 
 
 def may_be_canceled(context: Any) -> bool:

@@ -5,7 +5,7 @@ import time
 from pathlib import Path
 
 from celery import Celery, chain
-from celery.exceptions import Ignore
+from celery.exceptions import Ignore, TaskRevokedError
 
 import raftmq
 from tests.support.celery_app import app as configured
@@ -49,11 +49,27 @@ def gated(self, name, then=""):
         raise ValueError(name)
     if then == "ignore":
         raise Ignore
+    if then == "stop" and raftmq.is_cancelled():
+        raise TaskRevokedError
+    if then == "drop":
+        self.request.chain.clear()
     if then == "retry":
         raise self.retry(countdown=3600)
     if then == "replace":
         return self.replace(chain(step.si("replacement").set(countdown=3600), step.si("its-end")))
     return name
+
+
+@app.task(name="deferring", bind=True)
+def deferring(self, then):
+    """Postpone the work by an hour, unless the gate is open."""
+    is_first = not Path(os.environ[FOLDER], "a").exists()
+    note("a")
+    later = step.si("later").set(countdown=3600, ignore_result=then == "ignored task")
+    if is_first and then == "retry":
+        raise self.retry(countdown=3600)
+    if is_first:
+        self.replace(later | step.si("its-end") if then == "chain" else later)
 
 
 @app.task(name="gated_late", acks_late=True)

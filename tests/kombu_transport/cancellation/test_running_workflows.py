@@ -38,7 +38,7 @@ def site(deployment):
     return deployment
 
 
-@pytest.mark.parametrize("then", ["", "retry", "replace", "ignore"])
+@pytest.mark.parametrize("then", ["", "retry", "replace", "ignore", "drop", "stop"])
 def test_running_step_finishes_but_nothing_follows(site, then):
     first = site.s("gated", "a", then).set(link=site.s("step", "callback"))
     later = site.s("step", "b", countdown=3600), site.s("step", "c")

@@ -5,14 +5,16 @@ import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from uuid import uuid4
 
 import pytest
-from celery import chord
+from celery import Celery, chord
 
 from broker.client import Client, TaskFilter, run_again
 from broker.errors import CancellationUnconfirmed, InvalidArgument, ResourceExhausted
 from broker.tasks.cancel import cancel_workflow, cancel_workflows
 from broker.tasks.cancellations import append_canceled, canceled_among, list_number
+from broker.testing.celery_worker import running_worker, use_test_broker
 from broker.wire import cancellations as wire
 from broker.wire.unique import UNIQUE
 from kombu_transport.envelope import DEDUPLICATION_ID
@@ -127,6 +129,44 @@ def test_canceling_one_of_several_merged_calls_spares_the_others(site, header):
     for canceled in (calls[1], calls[0], calls[3]):
         assert_canceled(canceled)
     assert site.drained_events() == ["a", "end2"]
+
+
+def test_merged_call_runs_if_the_canceled_call_has_started(site):
+    site.worker(pool="solo")
+    cases = [(DEDUPLICATION_ID, "retry"), (DEDUPLICATION_ID, "stop")]
+    cases += [(UNIQUE, "ignored task"), (UNIQUE, "chain")]
+    for header, then in cases:
+        site.reset()
+        call = site.s("gated", "a", then) if then == "stop" else site.s("deferring", then)
+        call.set(headers={header: then}, ignore_result=then == "ignored task")
+        site.client.pause_queue("celery")
+        results = [(call.clone() | site.s("step", "end")).delay() for _ in range(2)]
+        canceled, other = results if header == DEDUPLICATION_ID else reversed(results)
+        site.client.resume_queue("celery")
+        site.wait_for("a")
+        site.cancel(canceled)
+        site.open("a")
+        assert other.get(timeout=WAIT_S) == "end"
+        assert [site.drained_events().count(name) for name in ("a", "end")] == [2, 1]
+
+
+def test_application_that_moves_to_another_virtual_host(single):
+    """The pytest fixtures give one application another virtual host in each test."""
+    app, calls = Celery(set_as_current=False), []
+
+    @app.task(name="moved", shared=False)
+    def task():
+        calls.append(1)
+
+    for _ in range(2):
+        url = f"{single.url.rstrip('/')}/{uuid4().hex}"
+        with use_test_broker(app, url), running_worker(app), Client(url) as client:
+            workflow = task.si() | task.si()
+            result = workflow.freeze()
+            cancel_workflow(client, result.id)
+            workflow.delay()
+            assert_canceled(result)
+    assert calls == []
 
 
 def test_retried_part_and_sent_workflows(site):
