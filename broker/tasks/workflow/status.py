@@ -64,6 +64,7 @@ class Workflow(NamedTuple):
     open_ids: frozenset[str] = frozenset()  #: waiting, running, or yet to be sent
     step_ids: frozenset[str] = frozenset()
     link_ids: frozenset[str] = frozenset()  #: each step has one of them, or leads to one
+    abandoned_ids: frozenset[str] = frozenset()  #: left without a state by a step that ended early
 
 
 def read_status(client: Client, id: str, read_result: ReadResult | None = None) -> WorkflowStatus:
@@ -181,6 +182,7 @@ class _Summary:
             running=tuple(line for line in lines if line.state == Status.RUNNING),
             open_ids=_task_ids(node for node in self._tasks if node.state in _UNFINISHED),
             step_ids=_task_ids(self._tasks) | attempts,
+            abandoned_ids=_task_ids(_abandoned(self._tasks)),
         )
 
     def _kind(self, target: Node) -> IdKind:
@@ -283,6 +285,12 @@ def _may_run(node: Node) -> bool:
     return any(
         each.line.state == Status.LOST or each.evidence.may_have_started for each in messages
     )
+
+
+def _abandoned(tasks: list[Node]) -> list[Node]:
+    if not any(node.ends_chain or node.state == Status.IGNORED for node in tasks):
+        return []
+    return [node for node in tasks if node.state in (Status.IGNORED, Status.NOT_RUN)]
 
 
 def _task_ids(nodes: Iterable[Node]) -> frozenset[str]:
