@@ -108,7 +108,16 @@ def test_revoke_cancels_the_workflow_of_a_returned_id(shop, task, idle, shape, s
     assert [each["id"] for each in answer.json["workflows"]] == [id]
     assert not runnable(shop, idle)
     assert task("status", id, "--json").json["state"] == "canceled"
-    assert task("revoke", id, "--yes").code == 0
+    again = task("revoke", id, "--yes")
+    assert again.code == 0 and f"already canceled: {id}" in again.text
+
+
+def test_route_shows_a_cancellation_immediately(single, shop, post, idle):
+    id = send(shop, "chain", idle).id
+    path = f"/tasks/{id}/status?vhost={shop.vhost}"
+    assert done(single.nodes[0], "GET", path)["state"] == "queued"
+    post("/tasks/revoke", task_ids=[id])
+    assert done(single.nodes[0], "GET", path)["state"] == "canceled"
 
 
 def test_revoke_of_a_sent_step_leaves_the_other_steps(shop, task, idle):
@@ -206,6 +215,9 @@ def test_unknown_or_finished_id_is_left_undone(shop, task, line):
     answer = task(*line.split(), id, "typo", "--yes", "--json")
     assert (answer.code, answer.json["not_found"]) == (1, [id, "typo"])
     assert not canceled_among(shop.client, [id, "typo"])
+    if line != "dismiss":
+        text = task(*line.split(), id, "typo", "--yes").text
+        assert f"already finished: {id}" in text and "no message was found for typo\n" in text
 
 
 def test_unconfirmed_cancellation_is_incomplete(shop, idle, task, monkeypatch):
@@ -253,6 +265,7 @@ def test_dismiss_removes_the_waiting_steps_of_a_returned_id(shop, task, idle, sh
     answer = task("dismiss", f"\ufeff{id}\r", "--yes", "--json")
     assert (answer.code, answer.json["removed"]) == (0, sent)
     assert not shop.client.browse(idle).messages and not canceled_among(shop.client, [id])
+    assert "dismissed" in read_status(shop.client, id).gaps[0]
 
 
 def test_dismiss_of_a_workflow_with_a_running_step_is_incomplete(shop, task, idle, gate):

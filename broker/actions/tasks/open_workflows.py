@@ -15,11 +15,12 @@ RESOLVED_MAX: Final = 20
 
 
 class OpenWorkflows(NamedTuple):
-    """What a list of IDs stands for. An ID in neither field is unknown, finished or a sent task."""
+    """What a list of IDs stands for. Any other ID is unknown, a sent task, or was not read."""
 
     found: dict[str, Workflow]  #: by the given ID
     inner: list[str]  #: unsent steps that others follow, which do not stand for their workflow
     gaps: list[str]  #: why a queued step may have been missed
+    finished: list[str]
 
     def outermost(self) -> list[Workflow]:
         """Return each workflow once, and omit those that are a part of another."""
@@ -47,13 +48,15 @@ def behind_ids(client: Client, ids: Sequence[str], known: Collection[str] = ()) 
         known: IDs that an earlier call has found, which may have been sent since.
     """
     named, gaps = named_in_queues(client, ids)
-    found, inner = {}, []
+    found, inner, finished = {}, [], []
     # That search can miss a step that is sent while it runs.
     candidates = [id for id in ids if id in named or id in known or len(ids) <= RESOLVED_MAX]
     for done, id in enumerate(candidates):
         report_progress(f"reading workflow {done + 1:,} of {len(candidates):,}")
         each = resolve_id(client, id)
         is_task = each.kind is IdKind.TASK and not (id in known or _is_just_sent(id, each))
+        if each.status.is_finished:
+            finished.append(id)
         if is_task or each.kind is IdKind.UNKNOWN or each.status.is_finished:
             continue
         if each.kind is IdKind.UNSENT and each.workflow_id != id:
@@ -61,7 +64,7 @@ def behind_ids(client: Client, ids: Sequence[str], known: Collection[str] = ()) 
         else:
             found[id] = each
     steps = {id for each in found.values() for id in each.step_ids}
-    return OpenWorkflows(found, [id for id in inner if id not in steps], gaps)
+    return OpenWorkflows(found, [id for id in inner if id not in steps], gaps, finished)
 
 
 def _is_just_sent(id: str, workflow: Workflow) -> bool:
@@ -82,6 +85,7 @@ def around_ids(client: Client, ids: Sequence[str]) -> OpenWorkflows:
     found: dict[str, Workflow] = {}
     by_step: dict[str, Workflow] = {}
     gaps: dict[str, None] = {}
+    finished = []
     for done, id in enumerate(ids):
         report_progress(f"reading workflow {done + 1:,} of {len(ids):,}")
         if (each := by_step.get(id)) is None:
@@ -89,9 +93,11 @@ def around_ids(client: Client, ids: Sequence[str]) -> OpenWorkflows:
             by_step |= dict.fromkeys(each.step_ids, each)
         if each.kind is IdKind.UNKNOWN:
             gaps |= dict.fromkeys(each.status.gaps)
-        elif not each.status.is_finished:
+        elif each.status.is_finished:
+            finished.append(id)
+        else:
             found[id] = each
-    return OpenWorkflows(found, [], list(gaps))
+    return OpenWorkflows(found, [], list(gaps), finished)
 
 
 def whole_workflow(client: Client, id: str) -> Workflow:

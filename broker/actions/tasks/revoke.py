@@ -59,6 +59,8 @@ class RevokedView(msgspec.Struct, frozen=True):
     workflows: list[CanceledWorkflow] = []  #: the workflows that were canceled
     unconfirmed: list[str] = []  #: workers that may still start their steps; repeat the request
     warnings: list[str] = []  #: what may have been left undone, and why
+    finished: list[str] = []  #: those of `not_found` that are known to have finished
+    already_canceled: list[str] = []  #: workflows that had been canceled, and have no steps left
 
 
 class _Targets(NamedTuple):
@@ -67,6 +69,8 @@ class _Targets(NamedTuple):
     workflows: list[CanceledWorkflow]
     not_found: list[str]
     warnings: list[str]
+    finished: list[str]
+    already_canceled: list[str]
 
 
 class RevokeTasks(Action, dict=True):
@@ -108,15 +112,14 @@ class RevokeTasks(Action, dict=True):
         targets = self._targets(client)
         self._planned = {each.id for each in targets.workflows}
         seen = preview_revocation(client, targets.tasks)
-        shown = _shown(_view(targets, seen.removed, seen.marked, dry_run=True))
+        view = _view(targets, seen.removed, seen.marked, dry_run=True)
+        shown, left = _shown(view), _left_lines(view)
         if not (seen.removed or seen.marked or targets.workflows):
             if hint := set_aside_hint(client, self.task_ids):
                 raise NotFound(f"`raftmq task revoke` takes task IDs, not names. {hint}")
             text = "nothing to revoke: no queued or running task has these IDs or leads to them"
-            is_incomplete = bool(targets.not_found or targets.warnings)
-            notes = tuple(_left_lines(targets.not_found, targets.warnings))
-            return Plan(text, shown, is_noop=True, notes=notes, is_incomplete=is_incomplete)
-        changes, cautions = [], _left_lines(targets.not_found, targets.warnings)
+            return Plan(text, shown, is_noop=True, notes=(*left,), is_incomplete=view.incomplete)
+        changes, cautions = [], left
         if seen.removed or seen.marked:
             counts = f"{seen.removed} waiting, {seen.marked} in flight"
             changes.append(f"revoke {count_text(len(targets.tasks), 'task')} ({counts})")
@@ -151,7 +154,15 @@ class RevokeTasks(Action, dict=True):
         ]
         warnings = opened.warnings("add --workflow to cancel all steps") if missing else []
         others = [id for id in tasks if id not in steps]
-        return _Targets(others, [id for id in tasks if id in steps], workflows, missing, warnings)
+        return _Targets(
+            tasks=others,
+            steps=[id for id in tasks if id in steps],
+            workflows=workflows,
+            not_found=missing,
+            warnings=warnings,
+            finished=sorted(set(opened.finished).intersection(missing)),
+            already_canceled=list(canceled),
+        )
 
     def act(self, client: Client) -> RevokedView:
         if not self.dry_run:
@@ -194,7 +205,7 @@ class RevokeTasks(Action, dict=True):
         if others := [id for each in answer.workflows for id in each.others]:
             sent = f"{count_text(len(others), 'other workflow')} that the steps have sent"
             lines.append(f"not canceled: {sent} ({_first(others)})")
-        lines += _left_lines(answer.not_found, answer.warnings)
+        lines += _left_lines(answer)
         lines += unfinalized_lines(answer.unfinalized) if answer.unfinalized else ()
         emptied: dict[str, object] = {"workflows": []} if self._planned else {}
         return Report(lines, emptied | _shown(answer), answer.incomplete)
@@ -213,12 +224,15 @@ def _view(targets: _Targets, removed: int, marked: int, *, dry_run: bool) -> Rev
         incomplete=bool(targets.not_found or targets.warnings),
         workflows=targets.workflows,
         warnings=targets.warnings,
+        finished=targets.finished,
+        already_canceled=targets.already_canceled,
     )
 
 
 def _shown(view: RevokedView) -> dict[str, object]:
     """Return the command's JSON output, which omits empty fields."""
-    optional = ("not_found", "unfinalized", "workflows", "unconfirmed", "warnings")
+    optional: tuple[str, ...] = ("not_found", "unfinalized", "workflows", "unconfirmed", "warnings")
+    optional += ("finished", "already_canceled")
     shown = {name: value for name in optional if (value := getattr(view, name))}
     return {"removed": view.removed, "marked": view.marked, **shown}
 
@@ -237,8 +251,13 @@ def _workflow_lines(workflows: list[CanceledWorkflow]) -> list[str]:
     return lines + ([f"and {count_text(more, 'more workflow')}"] if more > 0 else [])
 
 
-def _left_lines(not_found: list[str], warnings: list[str]) -> list[str]:
-    return [not_found_text(not_found), *warnings] if not_found else [*warnings]
+def _left_lines(view: RevokedView) -> list[str]:
+    ended = {"already canceled": view.already_canceled, "already finished": view.finished}
+    lines = [f"{label}: {_first(ids)}" for label, ids in ended.items() if ids]
+    finished = set(view.finished)
+    if unknown := [id for id in view.not_found if id not in finished]:
+        lines.append(not_found_text(unknown))
+    return [*lines, *view.warnings]
 
 
 def link_lines(label: str, counts: Mapping[str, int], unknown: int) -> tuple[str, ...]:

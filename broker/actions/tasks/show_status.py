@@ -29,7 +29,6 @@ class ShowStatus(ReadAction):
     role = Role.APP
     operation_name = "getWorkflowStatus"
     asks_for_vhost = True
-    shared_s = 0.5
 
     id: str
     workflow: Annotated[

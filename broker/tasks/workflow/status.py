@@ -38,7 +38,8 @@ REREAD_MAX: Final = 1000
 """A running workflow with more steps is not read again only to learn its total."""
 NOT_FOUND: Final = (
     "No task or group in this virtual host has the ID. It may not have been sent yet, as with an "
-    "outbox or an open transaction, or it may be older than the task history."
+    "outbox or an open transaction, or it may have been dismissed, or be older than the task "
+    "history."
 )
 _DONE: Final = (Status.SUCCEEDED, Status.MERGED, Status.IGNORED, Status.REPLACED)
 _UNFINISHED: Final = (*stage_views.ACTIVE, Status.NOT_SENT)

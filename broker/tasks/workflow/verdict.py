@@ -37,7 +37,8 @@ class Verdict:
         self.gaps = list(gaps)
         if any(node.state == Status.UNKNOWN for node in tasks):
             self.gaps.append(
-                "Some of the workflow's tasks were not found in the history or the queues."
+                "Some of the workflow's tasks were not found in the history or the queues. "
+                "They may have been dismissed."
             )
         if graph.omits_steps and not (among and graph.names_all(among)):
             self.gaps.append(
