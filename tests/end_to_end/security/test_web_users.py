@@ -130,8 +130,9 @@ def test_app_role_sees_state_of_workflow_and_monitor_role_does_not(cluster: Clus
         _, content, how = build_task_message(NewTask("pay", [SECRET]), "test")
         content.headers |= {"group": "batch", "group_index": 0}
         client.publish(content, "", "members", options=how)
-    path = "/tasks/batch?vhost=shop"
-    seen = {name: ask(cluster.nodes[0], path, basic(name))[1] for name in ("shop", "looker")}
+        path = "/tasks/batch?vhost=shop"
+        seen = {name: ask(cluster.nodes[0], path, basic(name))[1] for name in ("shop", "looker")}
+        client.delete_queue("members")
     assert (seen["shop"]["state"], seen["shop"]["progress"]["total"]) == ("QUEUED", 1)
     assert seen["looker"]["state"] == "UNKNOWN" and SECRET not in str(seen)
 
