@@ -77,6 +77,8 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
     add("--tasks", choices=["sync", "async"], help="async runs the steps as coroutines")
     add("--broker", choices=["raftmq", "redis"], help="redis checks the model, or is a peer")
     add("--faults", nargs="+", choices=["all", "none", *FAULT_NAMES], help="kinds of fault (all)")
+    add("--results", choices=["stored", "ignored"], help="ignored sets task_ignore_result")
+    add("--cancels", type=float, help="share of the workflows to cancel at a random moment (0)")
     add("--old-workers", type=int, choices=[0, 1, 2], help="how many run the latest release")
     add("--upgrade", choices=["finalized", "held"], help="held keeps the features of that release")
 

@@ -138,7 +138,7 @@ def workflows(directory: Path, seconds: float, seed: int) -> Results:
     """Check random workflows under every kind of fault that their pool allows."""
     pool, kind = WORKFLOW_VARIANTS[seed % len(WORKFLOW_VARIANTS)]
     acks = ACKS[seed % len(ACKS)]
-    options = Options(seed * WORKFLOW_SEEDS_PER_RUN, pool=pool, tasks=kind, acks=acks)
+    options = Options(seed * WORKFLOW_SEEDS_PER_RUN, pool=pool, tasks=kind, acks=acks, cancels=0.2)
     Starter.warm = True  # it restarts workers all the time
     began = time.monotonic()
     report = run_workflows(directory, options, seconds)

@@ -10,10 +10,13 @@ deployment.py  the nodes, proxies and workers
 faults.py      the faults that come from outside a task
 resends.py     the deliberate ways to send a workflow again
 losses.py      the kept tasks, and the operator who retries them
+owners.py      the application that watches and cancels each workflow
 history.py     the recorded events
 scopes.py      the errbacks that each step's failure calls
 model.py       which tasks must and may run, with which arguments and results
-judge.py       the model, and the rules for single messages
+statuses.py    what a watch must report
+cancellations.py what must not happen after `cancel()`
+judge.py       the three above, and the rules for single messages
 run.py         sends the workflows, waits for them and reports
 options.py     the options of a run
 """

@@ -31,6 +31,7 @@ from tests.chaos.workflows.canvas import DIRECT_ERRBACK, REJECTING_TASK, TASK, b
 from tests.chaos.workflows.history import (
     SUCCESS_STORED,
     Decision,
+    ErrbackCall,
     EventLog,
     Fault,
     Finish,
@@ -61,6 +62,8 @@ RECOVERY_CRASH_SHARE = 0.1
 CUT_DELAY_S = 0.2
 """The time in which a requested cut begins."""
 GATE_POLL_S = 0.2
+CANCELED_RUN_S = (0, 0, 0.02, 0.3)
+"""Added to the runs of a workflow that will be canceled, so that some outlast the cancellation."""
 HANG_S = 60
 SOFT_HANG_S = 3
 """Outlasts the limit, which does not interrupt the chord or errbacks of a task that has ended."""
@@ -68,6 +71,8 @@ SOFT_HANG_S = 3
 setup = msgspec.json.decode(Path(os.environ[SETUP]).read_bytes(), type=Setup)
 folder = Path(os.environ[SETUP]).parent
 steps = {step.name: step for each in setup.workflows for step in steps_in(each.root)}
+errbacks = {step.errback.name for step in steps.values() if step.errback}
+canceled = {str(each.number) for each in setup.workflows if each.cancel_after is not None}
 
 
 def record(event) -> None:
@@ -82,6 +87,13 @@ class ActiveRun:
 
 
 ACTIVE: ContextVar[ActiveRun | None] = ContextVar("active", default=None)
+ENTERED_AT: ContextVar[float | None] = ContextVar("entered_at", default=None)
+FAILED_AT: ContextVar[float | None] = ContextVar("failed_at", default=None)
+"""Both times precede a worker's last check for a cancellation, which no pause can then overtake."""
+
+
+def record_errback_call(name: str) -> None:
+    record(ErrbackCall(name, os.getpgrp(), FAILED_AT.get() or time.monotonic()))
 
 
 # --- faults -------------------------------------------------------------------------------
@@ -131,16 +143,25 @@ class ObservedCelery(Celery):
     """Celery's signals would not do, because it ignores a time limit that expires in a receiver."""
 
     def send_task(self, name, args=None, kwargs=None, **options):
+        if (step := (kwargs or {}).get("name")) in errbacks:
+            record_errback_call(step)
         reach("before publish")
         result = super().send_task(name, args, kwargs, **options)
         if (active := ACTIVE.get()) and name in (TASK, REJECTING_TASK):
             group = getattr(sending, "GROUP", None)  # an earlier release lacks it
             is_alone = options.get("producer") is None and not (group and group.get())
-            record(
-                Publish(active.run.id, kwargs["name"], list(args or ()), is_alone, time.monotonic())
-            )
+            record(Publish(active.run.id, step, list(args or ()), is_alone, time.monotonic()))
         reach("after publish")
         return result
+
+    def _get_backend(self):
+        def call_errbacks(*args, **options):
+            with FAILED_AT.set(time.monotonic()):
+                return type(backend)._call_task_errbacks(backend, *args, **options)
+
+        backend = super()._get_backend()
+        backend._call_task_errbacks = call_errbacks
+        return backend
 
 
 def store_and_reach(backend, task_id, result, state, *args, store=Backend.store_result, **options):
@@ -176,7 +197,7 @@ class TimedRequest(CeleryRequest):
 
 
 def start_run(
-    name: str, attempt: int, task_id: str, message: str, args: Any, **mode: bool
+    name: str, attempt: int, task_id: str, message: str, args: Any, **mode: Any
 ) -> tuple[Run, int]:
     """Record a run, and return it with the number of earlier runs of its attempt."""
     round = current_round(folder)
@@ -200,16 +221,22 @@ def start_step(task, step: Step, args: Any) -> ActiveRun:
     is_first = not request.delivery_info.get("redelivered")
     is_requeued = bool(task.acks_late and (task.reject_on_worker_lost or is_first))
     mode = {"is_early": not task.acks_late, "is_requeued": is_requeued}
+    mode["entered_at"] = ENTERED_AT.get()
     run, number = start_run(step.name, attempt, request.id, message, args, **mode)
     ACTIVE.set(active := ActiveRun(run, step.script(attempt, number)))
     return active
+
+
+def duration_s(step: Step, active: ActiveRun) -> float:
+    is_canceled = step.name.partition(".")[0] in canceled
+    return active.script.seconds + (random.choice(CANCELED_RUN_S) if is_canceled else 0)
 
 
 def end_step(task, step: Step, active: ActiveRun) -> str:
     run, ending = active.run, active.script.ending
     if ending is Ending.RAISE and step.is_fixed and current_round(folder) > 1:
         ending = Ending.RETURN
-    record(Decision(run.id, ending))
+    record(Decision(run.id, ending, time.monotonic()))
     if ending is Ending.RAISE:
         raise ValueError(run.id)
     if ending in (Ending.RETRY, Ending.RETRY_AND_RETURN):
@@ -227,7 +254,7 @@ def run_step(task, *args, name):
     active = start_step(task, step := steps[name], args)
     while (folder / GATE).exists():
         time.sleep(GATE_POLL_S)
-    time.sleep(active.script.seconds)
+    time.sleep(duration_s(step, active))
     reach("in the function")
     if step.child:
         build(app, step.child).delay()
@@ -247,7 +274,7 @@ async def await_step(task, *args, name):
     ways = [run_sync] if may_hang else [run_sync, block, asyncio.to_thread]
     while (folder / GATE).exists():  # noqa: ASYNC110  another process removes it
         await asyncio.sleep(GATE_POLL_S)
-    await asyncio.sleep(active.script.seconds)
+    await asyncio.sleep(duration_s(step, active))
     if may_hang and active.script.fault_point == 1:
         await asyncio.sleep(HANG_S)
     await random.choice(ways)(reach, "in the function")
@@ -272,8 +299,9 @@ def step_function() -> Callable[..., str]:
 
 
 def run_direct_errback(request, error, traceback, *, name):
+    record_errback_call(name)
     run, _ = start_run(name, 0, "", "", ())
-    record(Decision(run.id, Ending.RETURN))
+    record(Decision(run.id, Ending.RETURN, time.monotonic()))
 
 
 def finish_run() -> None:
@@ -294,6 +322,7 @@ faulthandler.register(signal.SIGUSR2)
 app = ObservedCelery("workflows")
 configure(app, setup, os.environ[URL])
 app.set_default()
+app.loader.on_task_init = lambda *_: ENTERED_AT.set(time.monotonic())
 app.loader.on_process_cleanup = finish_run
 Backend.store_result = store_and_reach
 if send := getattr(groups, "GroupSend", None):  # it publishes after `send_task` has returned

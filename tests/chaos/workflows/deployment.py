@@ -69,10 +69,8 @@ class Deployment(ExitStack):
         old = check_out(self.folder / "release", LATEST) if needs_old else ROOT
         if options.broker == "raftmq":
             url, proxied = self._start_cluster(old)
-        is_async = options.tasks == "async"
-        setup = Setup(
-            url, backend, database, options.fault_kinds, workflows, is_async, options.acks
-        )
+        modes = options.tasks == "async", options.acks, options.results == "ignored"
+        setup = Setup(url, backend, database, options.fault_kinds, workflows, *modes)
         (self.folder / "setup.json").write_bytes(msgspec.json.encode(setup))
         if options.slots:
             (self.folder / GATE).touch()

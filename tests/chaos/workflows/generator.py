@@ -20,6 +20,7 @@ from tests.chaos.workflows.plan import (
     Script,
     Step,
     Workflow,
+    own_steps,
     steps_in,
 )
 
@@ -42,11 +43,17 @@ SPECIAL_CASES = (*Resend, Ending.LOOP, Ending.RETRY_AND_RETURN)
 
 
 def generate(
-    seed: int, number: int, faults: Collection[FaultKind], *, fans_out: bool = False
+    seed: int,
+    number: int,
+    faults: Collection[FaultKind],
+    *,
+    fans_out: bool = False,
+    cancels: float = 0,
 ) -> Workflow:
     """Return a workflow. Its shape does not depend on `faults` or on the other workflows.
 
     With `fans_out`, its first step sends a group with a chain, unless it is a special case.
+    `cancels` is the probability that it is canceled, unless it is resent.
     """
     case = None if number % 3 else SPECIAL_CASES[number // 3 % len(SPECIAL_CASES)]
     source = Random(f"{seed} {number}")
@@ -54,7 +61,11 @@ def generate(
         generator = _Generator(source, number, faults)
         root = generator.fan_out() if fans_out and case is None else generator.root(case)
         if len([*steps_in(root)]) <= STEPS_MAX and not is_mishandled(root):
-            return Workflow(number, root, case if isinstance(case, Resend) else None)
+            break
+    if isinstance(case, Resend):
+        return Workflow(number, root, case)
+    runs = source.randint(0, len([*own_steps(root)]) * 2 // 3)  # some steps never run
+    return Workflow(number, root, cancel_after=runs if source.random() < cancels else None)
 
 
 class _Generator:

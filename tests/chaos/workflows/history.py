@@ -12,9 +12,11 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import Struct
 
-from tests.chaos.workflows.plan import Ending, FaultKind
+from tests.chaos.workflows.plan import REPLACING, Ending, FaultKind
 
 EVERY_PROCESS = 0
+ACK_S = 1.0
+"""The time after a run in which the loss of its worker can still lose its record."""
 SUCCESS_STORED = "success stored"
 """The point at which the result backend has confirmed a run's own return value."""
 
@@ -35,6 +37,8 @@ class Run(Struct, tag=True):
     finished_at: float | None = None
     is_early: bool = False  #: its task lacks `acks_late`
     is_requeued: bool = True  #: if its pool process dies
+    entered_at: float | None = None  #: when Celery began the call that reached the function `at`
+    decided_at: float | None = None
 
 
 class Decision(Struct, tag=True):
@@ -42,6 +46,15 @@ class Decision(Struct, tag=True):
 
     run: str
     ending: Ending
+    at: float
+
+
+class ErrbackCall(Struct, tag=True):
+    """An errback is being sent, or called directly."""
+
+    step: str
+    worker: int
+    at: float  #: when the backend was asked to call the errbacks of the failed task
 
 
 class Finish(Struct, tag=True):
@@ -91,7 +104,36 @@ class Loss(NamedTuple):
     message_id: str = ""  #: in the queue that it was lost from
 
 
-Event = Run | Decision | Finish | Publish | Fault | Request
+class Status(NamedTuple):
+    """What a watch has yielded."""
+
+    state: str
+    done: int
+    total: int | None
+    failures: tuple[str, ...] = ()  #: task IDs
+    gaps: tuple[str, ...] = ()
+    at: float = 0
+
+
+@dataclass
+class Watch:
+    statuses: list[Status] = field(default_factory=list)
+    ended_at: float | None = None
+    error: str = ""
+    settled: Status | None = None  #: read later, if a fault has hit a run that replaced itself
+
+
+@dataclass
+class Cancel:
+    """The calls of `cancel()` until one has returned, and the `get()` that follows them."""
+
+    asked_at: float | None = None
+    returned_at: float | None = None
+    errors: list[tuple[float, float, str]] = field(default_factory=list)  #: with start and end
+    has_result: bool = False
+
+
+Event = Run | Decision | ErrbackCall | Finish | Publish | Fault | Request
 State = tuple[str, Any]
 """A task's stored state and result."""
 
@@ -125,17 +167,23 @@ class History:
     states: dict[str, State] = field(default_factory=dict)  #: at the end, by task ID
     earlier_states: dict[str, State] = field(default_factory=dict)  #: after the previous round
     losses: list[Loss] = field(default_factory=list)
+    errback_calls: list[ErrbackCall] = field(default_factory=list)
+    has_results: bool = True  #: otherwise `states` proves nothing
+    watch: Watch | None = None
+    cancel: Cancel | None = None
 
     @classmethod
     def of(cls, number: int, events: Iterable[Event], losses: Iterable[Loss]) -> History:
         runs: dict[str, Run] = {}
-        publishes, faults = [], []
+        publishes, faults, calls = [], [], []
         for event in events:
             match event:
                 case Run() if event.step.startswith(f"{number}."):
                     runs[event.id] = event
                 case Decision() if event.run in runs:
-                    runs[event.run].ending = event.ending
+                    runs[event.run].ending, runs[event.run].decided_at = event.ending, event.at
+                case ErrbackCall():
+                    calls.append(event)
                 case Finish() if event.run in runs:
                     runs[event.run].finished_at = event.at
                 case Publish() if event.run in runs:
@@ -143,11 +191,15 @@ class History:
                 case Fault():
                     faults.append(event)
         own = [loss for loss in losses if loss.step.startswith(f"{number}.")]
-        return cls(list(runs.values()), publishes, faults, losses=own)
+        return cls(list(runs.values()), publishes, faults, losses=own, errback_calls=calls)
 
     @property
     def result_ids(self) -> list[str]:
         return self.result if isinstance(self.result, list) else [self.result]
+
+    @property
+    def is_canceled(self) -> bool:
+        return bool(self.cancel and self.cancel.asked_at)
 
     def runs_of(self, step: str) -> list[Run]:
         return [run for run in self.runs if run.step == step]
@@ -167,9 +219,18 @@ class History:
     def is_hit(self, run: Run, before: float) -> bool:
         return any(fault.hits(run, before) for fault in self.faults)
 
+    def disturbed_replacements(self) -> set[tuple[str, int]]:
+        """Return the attempts that may be recorded only after their replacement has ended."""
+        return {
+            (run.step, run.attempt)
+            for run in self.runs
+            if run.ending in (Ending.LOOP, *REPLACING)
+            and self.is_hit(run, run.finished_at + ACK_S if run.finished_at else math.inf)
+        }
+
     def timeline(self) -> list[str]:
-        """Describe the runs, and the faults that occurred during them."""
-        lines = []
+        """Describe the runs with the faults that occurred during them, and the owner's calls."""
+        timed = []
         for run in self.runs:
             ending = run.ending.value if run.ending else "no ending"
             hits = [each for each in self.faults if each.hits(run, run.finished_at or math.inf)]
@@ -177,8 +238,16 @@ class History:
                 f", {each.kind.value}" + f" ({each.point})" * (each.run == run.id)
                 for each in hits[:2]
             )
-            start = f"{run.at - self.runs[0].at:6.2f} s {run.id}{run.args}"
-            lines.append(f"{start} {run.task_id[:8]} message {run.message}: {ending}{faults}")
+            call = f"{run.id}{run.args} {run.task_id[:8]} message {run.message}"
+            timed.append((run.at, f"{call}: {ending}{faults}"))
+        for state, done, total, failures, gaps, at in self.watch.statuses if self.watch else ():
+            notes = " ".join([*(id[:8] for id in failures), *gaps])
+            timed.append((at, f"  status: {state}, {done} of {total} {notes}"))
+        if cancel := self.cancel:
+            calls = (cancel.asked_at, "was called"), (cancel.returned_at, "has returned")
+            timed += [(at, f"  cancel() {text}") for at, text in calls if at]
+            timed += [(at, f"  cancel() has raised {error}") for _, at, error in cancel.errors]
+        lines = [f"{at - min(timed)[0]:6.2f} s {text}" for at, text in sorted(timed)]
         for step, task_id, is_retried, _ in self.losses:
             lines.append(f"{'retried' if is_retried else 'kept'}: {step} {task_id[:8]}")
         return lines

@@ -3,16 +3,18 @@
 from collections import defaultdict
 from collections.abc import Iterator
 
+from tests.chaos.workflows.cancellations import check_cancellation
 from tests.chaos.workflows.history import SUCCESS_STORED, History, Loss
 from tests.chaos.workflows.model import Problem, Violation, check_against_model
 from tests.chaos.workflows.plan import REPLACING, TIME_LIMITS, Ending, FaultKind, Node, steps_in
 from tests.chaos.workflows.scopes import scopes_in
+from tests.chaos.workflows.statuses import check_watch
 
 _CONTINUING = (Ending.RETRY, Ending.LOOP, *REPLACING)
 
 
 def judge(root: Node, history: History) -> list[Violation]:
-    return [
+    found = [
         *check_against_model(root, history),
         *_needless_reruns(history),
         *_kept_successes(root, history),
@@ -20,6 +22,9 @@ def judge(root: Node, history: History) -> list[Violation]:
         *_dropped_publishes(history),
         *_replaced_values(history),
     ]
+    if history.is_canceled:
+        found = [each for each in found if each.problem is not Problem.SKIPPED]
+    return [*found, *check_watch(root, history), *check_cancellation(root, history)]
 
 
 def judge_after_retries(
@@ -28,10 +33,11 @@ def judge_after_retries(
     """Judge a workflow after an operator has retried every kept task that can be retried.
 
     If an errback has run, the retry skips some tasks, so only the rule for single messages applies.
+    A canceled workflow stays canceled.
     """
     errbacks = (step.errback.name for step in steps_in(root) if step.errback)
-    if not can_complete or any(map(history.was_called, errbacks)):
-        return [*_needless_reruns(history)]
+    if not can_complete or history.is_canceled or any(map(history.was_called, errbacks)):
+        return [*_needless_reruns(history), *check_cancellation(root, history)]
     # A retry skips an ID that has succeeded. `_kept_successes` checks that it was another call.
     kept = [
         e for e in history.losses if not e.is_retried and history.states[e.task_id][0] != "SUCCESS"

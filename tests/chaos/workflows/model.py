@@ -79,7 +79,7 @@ def check_against_model(root: Node, history: History) -> list[Violation]:
     outcome = model.follow(root, START)
     if isinstance(history.result, str):
         model.outcomes[history.result].append(("the result", outcome))
-    for task_id in {*history.result_ids, *model.outcomes}:
+    for task_id in {*history.result_ids, *model.outcomes} if history.has_results else ():
         model.check_state(task_id)
     known = {step.name for step in steps_in(root)}
     for name in {run.step for run in history.runs} - known:
@@ -262,6 +262,8 @@ class _Model:
                 self.report(Problem.WRONG, f"{subject} has the value {value}")
         elif state not in FAILED:
             self.report(Problem.HUNG, f"{subject} is {state}")
+        elif state == "REVOKED" and self._history.is_canceled:
+            return
         elif not (
             is_superseded or self._has_lost_value(task_id) or any(flow.may_fail for flow in flows)
         ):

@@ -21,6 +21,8 @@ class Options:
     tasks: str = "sync"
     broker: str = "raftmq"
     backend: str = "raftmq"
+    results: str = "stored"
+    cancels: float = 0
     faults: tuple[str, ...] = ("all",)
     old_workers: int = 0
     upgrade: str = "finalized"
@@ -31,6 +33,8 @@ class Options:
         can_keep = self.broker == "raftmq" and not self.old_workers and self.upgrade != "held"
         if self.acks != "safe" and self.fault_kinds and not can_keep:
             raise ValueError("--broker redis, --old-workers and --upgrade held need --acks safe")
+        if not 0 <= self.cancels <= 1 or (self.cancels and (self.slots or not can_keep)):
+            raise ValueError("--cancels is a share, for current workers and nodes without --slots")
         has_other_faults = self.fault_kinds - {FaultKind.PROCESS}
         if self.broker == "redis" and (has_other_faults or self.backend == "raftmq"):
             raise ValueError("--broker redis needs --faults none or process, and another --backend")

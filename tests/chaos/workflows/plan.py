@@ -100,6 +100,7 @@ class Workflow(Struct, frozen=True):
     number: int
     root: Node
     resend: Resend | None = None  #: how it is sent in the second round
+    cancel_after: int | None = None  #: it is canceled once so many of its runs have started
 
 
 def children_of(node: Node) -> list[tuple[str, Node]]:
@@ -121,6 +122,15 @@ def steps_in(node: Node) -> Iterator[Step]:
         yield node
     for _, child in children_of(node):
         yield from steps_in(child)
+
+
+def own_steps(node: Node) -> Iterator[Step]:
+    """Yield the steps that lead to a node's result, which excludes links, errbacks and children."""
+    if isinstance(node, Step):
+        yield node
+    for role, child in children_of(node):
+        if role not in ("link", "errback", "delay"):
+            yield from own_steps(child)
 
 
 def has_chord(node: Node) -> bool:

@@ -17,12 +17,17 @@ class Sender:
     def __init__(self, site: Deployment, workflow: Workflow) -> None:
         self.workflow, self._site = workflow, site
         self.root = workflow.root  #: the part of the workflow that was sent last
+        self.id = ""  #: the one that an application would store
         self.result: str | list[str] = ""
         self._signature = stamp(build(site.app, workflow.root), str(workflow.number))
         if workflow.resend is Resend.FROZEN:
             self._signature.freeze()
         elif workflow.resend is Resend.TASK_ID:
             self._signature.set(task_id=uuid())
+
+    @property
+    def result_ids(self) -> list[str]:
+        return self.result if isinstance(self.result, list) else [self.result]
 
     def can_resend(self, first: History) -> bool:
         resend = self.workflow.resend
@@ -35,7 +40,7 @@ class Sender:
 
     def send(self) -> None:
         result = self._signature.apply_async()
-        is_group = isinstance(result, GroupResult)
+        self.id, is_group = result.id, isinstance(result, GroupResult)
         self.result = [each.id for each in result.results] if is_group else result.id
 
     def resend(self, first: History) -> None:

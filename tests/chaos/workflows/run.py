@@ -5,6 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import nullcontext
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
@@ -18,6 +19,7 @@ from tests.chaos.workflows.judge import judge, judge_after_retries
 from tests.chaos.workflows.losses import Losses
 from tests.chaos.workflows.model import Violation
 from tests.chaos.workflows.options import Options
+from tests.chaos.workflows.owners import Owner
 from tests.chaos.workflows.plan import Node, describe, has_chord
 from tests.chaos.workflows.resends import Sender
 from tests.chaos.workflows.settings import GATE, round_folder
@@ -43,6 +45,7 @@ class WorkflowReport:
     work: Counter[str] = field(default_factory=Counter)
     faults: Counter[str] = field(default_factory=Counter)
     points: Counter[str] = field(default_factory=Counter)
+    states: Counter[str] = field(default_factory=Counter)  #: the last one of each watch
     problems: Counter[str] = field(default_factory=Counter)
     violations: list[str] = field(default_factory=list)  #: one text for each failed workflow
 
@@ -52,6 +55,7 @@ class WorkflowReport:
             f"seeds {self.seeds[0]} to {self.seeds[-1]}: {counts(self.work)}",
             f"  faults      {counts(self.faults)}",
             f"  crashes     {counts(self.points)}",
+            f"  watches     {counts(self.states)}",
             f"  violations  {len(self.violations)}: {counts(self.problems)}",
         ]
 
@@ -72,7 +76,10 @@ def run(directory: Path, options: Options, seconds: float = 0) -> WorkflowReport
 def _run_seed(folder: Path, options: Options, database, report: WorkflowReport) -> None:
     numbers = range(options.workflows) if options.only is None else [options.only]
     kinds, fans_out = options.fault_kinds, bool(options.slots)
-    workflows = [generate(options.seed, number, kinds, fans_out=fans_out) for number in numbers]
+    workflows = [
+        generate(options.seed, number, kinds, fans_out=fans_out, cancels=options.cancels)
+        for number in numbers
+    ]
     report.seeds.append(options.seed)
     with Deployment(folder, options) as site:
         site.start(workflows, database)
@@ -80,6 +87,7 @@ def _run_seed(folder: Path, options: Options, database, report: WorkflowReport) 
         first = _Round(site, options, 1, report)
         for sender in senders:
             sender.send()
+            first.watch(sender)
         if options.slots:
             first.fill_slots(options.slots)
         passed = first.finish(dict.fromkeys(senders))
@@ -99,9 +107,14 @@ class _Round:
         (folder := round_folder(site.folder, number)).mkdir()
         self._log, self._events = EventLog(folder), list[Event]()
         self._losses = Losses(site)
+        self._owners: dict[int, Owner] = {}  #: by the number of the workflow
         self._faults = Faults(
             site, self._log, options.fault_kinds, Random(f"{options.seed} {number}")
         )
+
+    def watch(self, sender: Sender) -> None:
+        if self._site.cluster:
+            self._owners[sender.workflow.number] = Owner(self._site, sender)
 
     def fill_slots(self, slots: int) -> None:
         """Wait until a task runs in every slot, and let them all continue with the first fault."""
@@ -132,6 +145,7 @@ class _Round:
     def _judge_retried(self, root: Node, history: History) -> list[Violation]:
         """Django's result backend cannot repair a failed chord."""
         can_complete = self._options.backend != "django" or not has_chord(root)
+        history = replace(history, watch=None)  # it has ended with the failure
         return judge_after_retries(root, history, can_complete=can_complete)
 
     def _judge_when_settled(
@@ -165,6 +179,9 @@ class _Round:
     def _poll(self) -> bool:
         """Read the new events and cause faults. Return whether anything is happening."""
         self._events += (events := self._log.read_new())
+        for run in (event for event in events if isinstance(event, Run)):
+            if owner := self._owners.get(int(run.step.partition(".")[0])):
+                owner.count_runs(1)
         self._faults.react(events)
         return bool(events) or not self._faults.is_idle
 
@@ -180,6 +197,11 @@ class _Round:
     def _history(self, sender: Sender, earlier: History | None, losses: list[Loss]) -> History:
         history = History.of(sender.workflow.number, self._events, losses)
         history.result, history.earlier_states = sender.result, earlier.states if earlier else {}
+        history.has_results = self._options.results == "stored"
+        if owner := self._owners.get(sender.workflow.number):
+            history.watch, history.cancel = deepcopy((owner.watch, owner.cancel))
+            if history.disturbed_replacements() and not self._options.old_workers:
+                history.watch.settled = owner.status()
         own_ids = {each.task_id for each in (*history.runs, *history.losses) if each.task_id}
         for task_id in {*history.result_ids, *own_ids}:
             meta = self._site.app.backend.get_task_meta(task_id, cache=False)
@@ -191,6 +213,9 @@ class _Round:
         return [each for each in found if each.is_omission or not self._options.old_workers]
 
     def _count(self) -> None:
+        for owner in self._owners.values():
+            for last in owner.watch.statuses[-1:]:
+                self._report.states[last.state] += 1
         for event in self._events:
             if isinstance(event, Run):
                 self._report.work["runs"] += 1

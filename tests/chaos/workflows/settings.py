@@ -30,6 +30,7 @@ class Setup(Struct, frozen=True):
     workflows: list[Workflow]
     is_async: bool
     acks: str
+    ignores_results: bool
 
 
 def configure(app: Celery, setup: Setup, url: str) -> None:
@@ -39,6 +40,7 @@ def configure(app: Celery, setup: Setup, url: str) -> None:
         broker_url=url,
         result_backend=setup.backend or url,
         task_routes={REJECTING_TASK: {"queue": PARKING}},
+        task_ignore_result=setup.ignores_results,
         worker_lost_wait=0.1,
     )
     if url.startswith("redis"):

@@ -21,10 +21,11 @@ SHORT = Options(
 
 @pytest.mark.timeout(600)
 def test_fault_repeats_only_the_runs_that_it_hits(tmp_path):
-    report = run(tmp_path, SHORT)
+    report = run(tmp_path, replace(SHORT, cancels=0.3))
     print("\n".join(report.lines()))
     assert not report.violations
     assert report.work["resends"] == 10
+    assert {"succeeded", "failed", "canceled"} <= report.states.keys()
     assert {"before publish", "after publish", "after store"} <= report.points.keys()
 
 
@@ -50,6 +51,16 @@ def test_retrying_kept_tasks_completes_workflows_with_stock_settings(tmp_path):
 )
 def test_each_acknowledgement_mode_passes(options, acks):
     run_command(replace(options, acks=acks))
+
+
+@pytest.mark.parametrize("cancels", long_cases([0, 0.5]))
+@pytest.mark.parametrize(
+    "results", [{}, {"backend": "redis"}, {"results": "ignored"}], ids=["own", "redis", "ignored"]
+)
+def test_300_workflows_are_watched_and_canceled(results, cancels):
+    """Without faults, the judge knows each status exactly. No cut may excuse a late start."""
+    faults = ("process", "worker", "node") if cancels else ("none",)
+    run_command(Options(workflows=300, faults=faults, cancels=cancels, **results))
 
 
 @pytest.mark.parametrize(
