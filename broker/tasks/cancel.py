@@ -11,13 +11,21 @@ So the workers decide, in three stages:
 
 import math
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from broker.errors import CancellationUnconfirmed, InvalidArgument
 from broker.tasks.cancellations import append_canceled
+from broker.tasks.model.status import Status
 from broker.tasks.workflow.own_progress import ReadResult
-from broker.tasks.workflow.status import IdKind, find_sent_workflows, resolve_id
+from broker.tasks.workflow.status import (
+    IdKind,
+    Workflow,
+    find_open_ids,
+    find_sent_workflows,
+    resolve_id,
+)
+from broker.tasks.workflow.status_views import WorkflowState
 from broker.text.formatting import count_text
 from broker.wire.cancellations import ACK_KEY, FOLLOWER, Cancellation
 from broker.wire.features import Release
@@ -29,29 +37,40 @@ RELIST_S: Final = 0.5
 NAMED_MAX: Final = 10
 """Maximum number of workers in an error message."""
 
+type RevokeResult = Callable[[str], None]
 type _Session = Mapping[str, Any]
 
 
 def cancel_workflow(
-    client: Client, id: str, *, timeout: float = TIMEOUT_S, read_result: ReadResult | None = None
+    client: Client,
+    id: str,
+    *,
+    timeout: float = TIMEOUT_S,
+    read_result: ReadResult | None = None,
+    revoke_result: RevokeResult | None = None,
 ) -> Cancellation:
     """Cancel the task or group with this ID, and every task that leads to it.
 
-    Running steps are left to finish. The ID stays canceled for seven days, even if no step is
-    found or the call raises `CancellationUnconfirmed`. It is safe to call this again.
+    Running steps are left to finish, and a workflow that has ended is left alone. Otherwise, the ID
+    stays canceled for seven days, even if no step is found or the call raises
+    `CancellationUnconfirmed`. It is safe to call this again.
 
     Args:
         client: A client with the `app` role.
         id: The ID that `delay()` has returned.
         timeout: Seconds to wait for the workers.
         read_result: As for `read_status`.
+        revoke_result: Stores `REVOKED` for a task without a final state. It is called for those
+            that no worker will finalize, because a step has raised `Ignore` or dropped its chain.
 
     Raises:
         CancellationUnconfirmed: A worker may still start steps.
         InvalidArgument: The ID is empty, or the timeout is not positive.
         ResourceExhausted: The list of canceled workflows is full.
     """
-    return cancel_workflows(client, [id], timeout=timeout, read_result=read_result)[0]
+    return cancel_workflows(
+        client, [id], timeout=timeout, read_result=read_result, revoke_result=revoke_result
+    )[0]
 
 
 def cancel_workflows(
@@ -60,6 +79,7 @@ def cancel_workflows(
     *,
     timeout: float = TIMEOUT_S,
     read_result: ReadResult | None = None,
+    revoke_result: RevokeResult | None = None,
 ) -> list[Cancellation]:
     """Do what `cancel_workflow` does for each ID, but wait for the workers only once."""
     if isinstance(ids, str):
@@ -71,6 +91,36 @@ def cancel_workflows(
         raise InvalidArgument(f"timeout is {timeout!r}; it must be a positive number of seconds")
     if not ids:
         return []
+    finished = _find_finished(client, ids, read_result)
+    if recorded := [id for id in ids if id not in finished or _may_continue(finished[id])]:
+        _inform_workers(client, recorded, timeout)
+    outcomes = []
+    for id in ids:
+        workflow = resolve_id(client, id, read_result) if id in recorded else finished[id]
+        outcomes.append(_revoke_steps(client, workflow, revoke_result, was_finished=id in finished))
+    return outcomes
+
+
+def _find_finished(
+    client: Client, ids: list[str], read_result: ReadResult | None
+) -> dict[str, Workflow]:
+    open_ids, _ = find_open_ids(client, ids)  # a status has its own gaps
+    others = {id: resolve_id(client, id, read_result) for id in ids if id not in open_ids}
+    return {
+        id: each
+        for id, each in others.items()
+        if each.status.is_finished and each.kind is not IdKind.UNKNOWN
+    }
+
+
+def _may_continue(finished: Workflow) -> bool:
+    """An application can resume a chain that has ended early, and a lost run can still succeed."""
+    has_loss = any(each.state == Status.LOST for each in finished.status.failures)
+    return has_loss or finished.status.state is WorkflowState.ENDED_EARLY
+
+
+def _inform_workers(client: Client, ids: list[str], timeout: float) -> None:
+    """Record the IDs, and wait until no worker starts their steps."""
     deadline = time.monotonic() + timeout
     number = append_canceled(client, ids, deadline)
     sessions = _list_sessions(client)
@@ -80,7 +130,6 @@ def cancel_workflows(
     if outdated := _outdated_workers(sessions):
         advice = f"Upgrade RaftMQ there to {Release.V0_6.version} or later, and cancel it again"
         raise _unconfirmed(outdated, "cannot cancel workflows", advice, is_outdated=True)
-    return [_revoke_steps(client, id, read_result) for id in ids]
 
 
 def _list_sessions(client: Client) -> list[_Session]:
@@ -148,15 +197,18 @@ def _unconfirmed(
     return CancellationUnconfirmed(text, workers=workers, is_outdated=is_outdated)
 
 
-def _revoke_steps(client: Client, id: str, read_result: ReadResult | None) -> Cancellation:
-    workflow = resolve_id(client, id, read_result)
+def _revoke_steps(
+    client: Client, workflow: Workflow, revoke_result: RevokeResult | None, *, was_finished: bool
+) -> Cancellation:
     # A running step is only marked. It stops at a checkpoint, and is dropped if it is requeued.
     client.revoke_tasks({step.task_id for step in (*workflow.waiting, *workflow.running)})
-    has_steps = bool(workflow.waiting or workflow.running)
+    if revoke_result is not None:
+        for task_id in workflow.abandoned_ids:
+            revoke_result(task_id)
     return Cancellation(
-        id=id,
+        id=workflow.status.id,
         found=workflow.kind is not IdKind.UNKNOWN,
-        was_finished=workflow.status.is_finished and not has_steps,
+        was_finished=was_finished,
         revoked=len(workflow.waiting),
         running=[step.task_id for step in workflow.running],
         other_workflows=find_sent_workflows(client, workflow),

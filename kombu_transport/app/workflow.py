@@ -8,7 +8,8 @@ from typing import Any, Final, Protocol
 from uuid import UUID
 from weakref import WeakValueDictionary
 
-from celery import Celery
+from celery import Celery, states
+from celery.exceptions import TaskRevokedError
 from celery.result import AsyncResult, EagerResult, GroupResult
 
 import kombu_transport.require_broker  # noqa: F401
@@ -20,7 +21,7 @@ from broker.tasks.watch.updates import WorkflowUpdates
 from broker.tasks.watch.watcher import Watcher
 from broker.tasks.workflow.status import read_status
 from broker.tasks.workflow.status_views import WorkflowStatus
-from broker.wire.cancellations import Cancellation
+from broker.wire.cancellations import CANCELED_TEXT, Cancellation
 from broker.wire.task_ends import RESULT_KEY
 from kombu_transport.app.task_state import stored_result
 from kombu_transport.results.awaiting import in_thread
@@ -28,6 +29,7 @@ from kombu_transport.results.backend import RaftMQBackend
 from kombu_transport.runtime.client import address_of_app, borrow_client, link_of_app
 from kombu_transport.runtime.tenants import in_callers_schema
 from kombu_transport.runtime.thread_state import renewed_connections
+lazy from kombu_transport.worker.outcome.unsent_steps import abilities_of
 
 logger = logging.getLogger(__name__)
 
@@ -98,8 +100,9 @@ class Workflow:
     def cancel(self, *, timeout: float = TIMEOUT_S) -> Cancellation:
         """Cancel the workflow. Once this returns, no further step starts, and no errback runs.
 
-        Running steps finish, and can check `is_cancelled()`. The ID stays canceled for seven days,
-        even if it is not found yet or the call raises `CancellationUnconfirmed`.
+        Running steps finish, and can check `is_cancelled()`. Unless the workflow has ended, the ID
+        stays canceled for seven days, even if it is not found yet or the call raises
+        `CancellationUnconfirmed`.
 
         Args:
             timeout: Seconds to wait for the workers to confirm the cancellation.
@@ -108,8 +111,13 @@ class Workflow:
             CancellationUnconfirmed: Some workers may still start steps. It is safe to call again.
         """
         with borrow_client(self._app) as client:
-            read_result = partial(stored_result, self._app)
-            return cancel_workflow(client, self.id, timeout=timeout, read_result=read_result)
+            return cancel_workflow(
+                client,
+                self.id,
+                timeout=timeout,
+                read_result=partial(stored_result, self._app),
+                revoke_result=partial(_revoke_result, self._app),
+            )
 
 
 class AsyncWorkflow:
@@ -150,6 +158,13 @@ def _checked_id(given: object) -> str:
     if not text.strip():
         raise InvalidArgument("id must not be blank")
     return text
+
+
+def _revoke_result(app: Any, task_id: str) -> None:
+    if not abilities_of(app.backend).is_readable:
+        return
+    if (meta := stored_result(app, task_id)) is None or meta["status"] not in states.READY_STATES:
+        app.backend.store_result(task_id, TaskRevokedError(CANCELED_TEXT), states.REVOKED)
 
 
 class _OptionalResults:
