@@ -133,15 +133,9 @@ def keep_links(context: Any) -> None:
         fields[_LINKS] = {"chain": copy(fields.get("chain")), "chord": fields.get("chord")}
 
 
-def adjust_links_if_canceled(app: Any, context: Any) -> None:
-    """After a canceled step has returned, drop its callbacks, and restore a chain that it dropped.
-
-    Its successor must be sent, because the later steps get their states when that is revoked.
-    """
-    if is_canceled(app, context):
-        context.callbacks = None
-        if not context.chain and _LINKS in vars(context):
-            context.chain = copy(vars(context)[_LINKS]["chain"])
+def kept_chain(context: Any) -> Any:
+    """Return the chain that a request had when `keep_links` was first called, or None."""
+    return copy(vars(context).get(_LINKS, {}).get("chain"))
 
 
 def may_be_canceled(context: Any) -> bool:

@@ -3,9 +3,11 @@
 import pytest
 from celery import chain, chord, group
 
+import raftmq
 from broker.actions.tasks.retry import Again, retry_task
 from broker.client import TaskFilter, run_again
 from broker.errors import PreconditionFailed
+from broker.tasks.cancellations import canceled_among
 from tests.kombu_transport.cancellation.conftest import (
     WAIT_S,
     assert_canceled,
@@ -28,7 +30,7 @@ def deployment(request, single, tmp_path_factory):
         pool, settings["worker_pool_start_method"] = "prefork", "spawn"
     with running_site(single.url, tmp_path_factory.mktemp("site"), backend) as site:
         site.pool, site.slots = pool, 1 if pool == "solo" else 2
-        site.worker(pool=pool, concurrency=2, configuration=settings)
+        site.log = site.worker(pool=pool, concurrency=2, configuration=settings).log
         yield site
 
 
@@ -97,10 +99,12 @@ def test_waiting_and_prefetched_steps_never_start(site, shape):
     else:
         result = chord(parts, body, app=site.app).delay()
     site.wait_for(*gates)
+    logged = len(site.log())
     site.cancel(result.parent if shape == "header" else result)
     site.open(*gates, "late")
     assert_canceled(result)
     assert set(site.drained_events()) == {*gates, *(f"{name}-canceled" for name in gates)}
+    assert "ERROR" not in site.log()[logged:]
 
 
 def test_step_in_pool_behind_another_workflow_never_starts(site):
@@ -148,22 +152,43 @@ def test_resumable_step_stops_at_its_next_checkpoint(site):
     assert site.drained_events() == ["a"]
 
 
-def test_finished_workflow_keeps_its_results(site):
-    result = (site.s("step", "a") | site.s("step", "b")).delay()
-    assert result.get(timeout=WAIT_S) == "b"
+@pytest.mark.parametrize(("task", "state"), [("step", "SUCCESS"), ("failing", "FAILURE")])
+def test_finished_workflow_is_left_alone(site, task, state):
+    result = (site.s(task, "a") | site.s("step", "b")).delay()
+    job = raftmq.workflow(site.app, result)
+    eventually(lambda: job.status().is_finished, WAIT_S, "the workflow's end")
     site.drained_events()
-    for _ in range(2):
-        eventually(lambda: site.cancel(result).was_finished, WAIT_S, "the last run's record")
-    stored = [
-        site.app.backend.get_task_meta(each.id, cache=False) for each in (result.parent, result)
-    ]
-    assert [each["result"] for each in stored] == ["a", "b"]
+    assert job.cancel().was_finished
+    assert not canceled_among(site.client, [result.id])
+    assert (result.parent.state, result.state) == (state, state)
+
+
+def test_canceled_step_does_not_continue_its_chain(site):
+    result = site.with_errbacks(site.s("gated", "a") | site.s("step", "b")).delay()
+    site.wait_for("a")
+    site.cancel(result.parent)
+    site.open("a")
+    assert_canceled(result)
+    assert site.drained_events() == ["a", "a-canceled"]
+
+
+@pytest.mark.parametrize("then", ["ignore", "drop"])
+def test_workflow_that_has_ended_early_gets_a_final_state(site, then):
+    site.open("a")
+    result = (site.s("gated", "a", then) | site.s("step", "b")).delay()
+    job = raftmq.workflow(site.app, result)
+    eventually(lambda: job.status().is_finished, WAIT_S, "the early end")
+    job.cancel()
+    assert_canceled(result)
+    assert canceled_among(site.client, [result.id])
+    assert result.parent.state == ("REVOKED" if then == "ignore" else "SUCCESS")
 
 
 def test_workflow_that_is_sent_after_its_cancellation_never_starts(site):
     workflow = site.with_errbacks(site.s("step", "a") | site.s("step", "b"))
     result = workflow.freeze()
-    assert not site.cancel(result).found
+    outcome = site.cancel(result)
+    assert (outcome.found, outcome.was_finished) == (False, False)
     workflow.delay()
     assert_canceled(result)
     assert site.drained_events() == []
