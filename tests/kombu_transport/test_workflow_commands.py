@@ -1,6 +1,7 @@
 """Tests that the commands and routes take a workflow's ID for the whole workflow."""
 
 import json
+import math
 import signal
 import uuid
 from types import SimpleNamespace
@@ -12,8 +13,7 @@ from click.testing import CliRunner
 from broker.actions.tasks import dismiss, revoke
 from broker.actions.tasks.list_workflows import ListWorkflows
 from broker.cli import action_commands, cli
-from broker.tasks.cancel import cancel_workflow
-from broker.tasks.cancellations import canceled_among
+from broker.tasks.cancellations import append_canceled, canceled_among
 from broker.tasks.workflow.status import read_status
 from broker.wire.tasks import TaskFilter
 from tests.end_to_end.http_calls import done
@@ -179,7 +179,7 @@ def test_failed_workflow_offers_no_retry_once_it_is_canceled(shop, task):
         return stages.state, stages.failed_steps, stages.is_canceled
 
     assert offers() == ("failure", 1, False) and "to retry" in task("show", last.parent.id).text
-    cancel_workflow(shop.client, last.id)
+    append_canceled(shop.client, [last.id], math.inf)  # as if it had failed during `cancel()`
     assert offers() == ("failure", 0, True) and "to retry" not in task("show", last.parent.id).text
 
 
