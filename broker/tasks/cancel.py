@@ -21,7 +21,6 @@ from broker.tasks.workflow.own_progress import ReadResult
 from broker.tasks.workflow.status import (
     IdKind,
     Workflow,
-    find_open_ids,
     find_sent_workflows,
     resolve_id,
 )
@@ -68,49 +67,35 @@ def cancel_workflow(
         InvalidArgument: The ID is empty, or the timeout is not positive.
         ResourceExhausted: The list of canceled workflows is full.
     """
-    return cancel_workflows(
-        client, [id], timeout=timeout, read_result=read_result, revoke_result=revoke_result
-    )[0]
+    _check_arguments([id], timeout)
+    workflow = resolve_id(client, id, read_result)
+    was_finished = workflow.status.is_finished and workflow.kind is not IdKind.UNKNOWN
+    if not was_finished or _may_continue(workflow):
+        _inform_workers(client, [id], timeout)
+        workflow = resolve_id(client, id, read_result)
+    if revoke_result is not None:
+        for task_id in workflow.abandoned_ids:
+            revoke_result(task_id)
+    return _revoke_steps(client, workflow, was_finished=was_finished)
 
 
 def cancel_workflows(
-    client: Client,
-    ids: Iterable[str],
-    *,
-    timeout: float = TIMEOUT_S,
-    read_result: ReadResult | None = None,
-    revoke_result: RevokeResult | None = None,
+    client: Client, ids: Iterable[str], *, timeout: float = TIMEOUT_S
 ) -> list[Cancellation]:
-    """Do what `cancel_workflow` does for each ID, but wait for the workers only once."""
+    """Cancel workflows that the caller has found to be open, and wait for the workers only once."""
     if isinstance(ids, str):
         raise InvalidArgument("ids must be a list of IDs, not a single string")
-    ids = list(ids)
+    _check_arguments(ids := list(ids), timeout)
+    if ids:
+        _inform_workers(client, ids, timeout)
+    return [_revoke_steps(client, resolve_id(client, id), was_finished=False) for id in ids]
+
+
+def _check_arguments(ids: list[str], timeout: float) -> None:
     if invalid := [id for id in ids if type(id) is not str or not id]:
         raise InvalidArgument(f"a workflow's ID must be a non-empty string, not {invalid[0]!r}")
     if type(timeout) not in (int, float) or not 0 < timeout < math.inf:
         raise InvalidArgument(f"timeout is {timeout!r}; it must be a positive number of seconds")
-    if not ids:
-        return []
-    finished = _find_finished(client, ids, read_result)
-    if recorded := [id for id in ids if id not in finished or _may_continue(finished[id])]:
-        _inform_workers(client, recorded, timeout)
-    outcomes = []
-    for id in ids:
-        workflow = resolve_id(client, id, read_result) if id in recorded else finished[id]
-        outcomes.append(_revoke_steps(client, workflow, revoke_result, was_finished=id in finished))
-    return outcomes
-
-
-def _find_finished(
-    client: Client, ids: list[str], read_result: ReadResult | None
-) -> dict[str, Workflow]:
-    open_ids, _ = find_open_ids(client, ids)  # a status has its own gaps
-    others = {id: resolve_id(client, id, read_result) for id in ids if id not in open_ids}
-    return {
-        id: each
-        for id, each in others.items()
-        if each.status.is_finished and each.kind is not IdKind.UNKNOWN
-    }
 
 
 def _may_continue(finished: Workflow) -> bool:
@@ -197,14 +182,9 @@ def _unconfirmed(
     return CancellationUnconfirmed(text, workers=workers, is_outdated=is_outdated)
 
 
-def _revoke_steps(
-    client: Client, workflow: Workflow, revoke_result: RevokeResult | None, *, was_finished: bool
-) -> Cancellation:
+def _revoke_steps(client: Client, workflow: Workflow, *, was_finished: bool) -> Cancellation:
     # A running step is only marked. It stops at a checkpoint, and is dropped if it is requeued.
     client.revoke_tasks({step.task_id for step in (*workflow.waiting, *workflow.running)})
-    if revoke_result is not None:
-        for task_id in workflow.abandoned_ids:
-            revoke_result(task_id)
     return Cancellation(
         id=workflow.status.id,
         found=workflow.kind is not IdKind.UNKNOWN,

@@ -14,6 +14,7 @@ from broker.client import Client, TaskFilter, run_again
 from broker.errors import CancellationUnconfirmed, InvalidArgument, ResourceExhausted
 from broker.tasks.cancel import cancel_workflow, cancel_workflows
 from broker.tasks.cancellations import append_canceled, canceled_among, list_number
+from broker.tasks.workflow.status import read_status
 from broker.testing.celery_worker import running_worker, use_test_broker
 from broker.wire import cancellations as wire
 from broker.wire.unique import UNIQUE
@@ -167,6 +168,19 @@ def test_application_that_moves_to_another_virtual_host(single):
             workflow.delay()
             assert_canceled(result)
     assert calls == []
+
+
+def test_workflow_with_a_lost_step_is_canceled_although_it_has_ended(site):
+    """The step could still succeed on a worker that is only cut off."""
+    crashing = site.worker(name="crashing", pool="solo")
+    result = (site.s("gated", "a") | site.s("step", "b")).delay()
+    site.wait_for("a")
+    crashing.kill()
+    site.worker(pool="solo")
+    eventually(lambda: read_status(site.client, result.id).is_finished, WAIT_S, "the loss")
+    site.drained_events()
+    assert site.cancel(result).was_finished
+    assert canceled_among(site.client, [result.id])
 
 
 def test_retried_part_and_sent_workflows(site):
