@@ -19,7 +19,6 @@ const LINKED = { exact_task: "Task", cause: "Cause", task_id: "ID", root_id: "Wo
 const OUTCOMES = ["success", "failure", "expected", "retry", "crashed", "interrupted", "hold", "rejected", "lost", "revoked", "ignored", "merged"];
 const CHOICES = [["", "any"], ["failed", "failed, rejected or lost"], ...OUTCOMES.map((state) => [state, labelOf(state)])];
 const FAILED = /^((failed|failure|rejected|lost|expected),?)+$/;
-const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 
 /** Return the tab that shows a `state` value. Other outcomes of a run are under "finished". */
 const tabOf = (state) => (Object.hasOwn(TABS, state) ? state : state === "success" ? "succeeded" : "finished");
@@ -98,9 +97,8 @@ function Filters({ value, state, isLive }) {
 /** A link to the task whose ID is the search text, whatever its state. */
 function TaskWithId({ vhost, text }) {
   const byId = useLive(/^\S{8,255}$/.test(text) ? pathOf(["tasks", text], { vhost }) : null, 10000).data;
-  const isKnown = byId && byId.state !== "UNKNOWN";
-  return html`<p class="note" hidden=${!isKnown && !(byId && UUID.test(text))}>
-    ${isKnown ? "Found a task with this ID" : "This may be the ID of a group, or of a task that has not been sent yet"}: <a href=${taskLink(vhost, text)}>open it</a>.
+  return html`<p class="note" hidden=${!byId || byId.state === "UNKNOWN"}>
+    Found a ${byId?.is_workflow ? "workflow" : "task"} with this ID: <a href=${taskLink(vhost, text)}>open it</a>.
   </p>`;
 }
 

@@ -60,10 +60,10 @@ def test_unsent_tasks_lead_to_failed_step_instead_of_retry(open_page: Open, shop
     page.get_by_role("region", name="Group members").get_by_text("1 succeeded").wait_for()
 
 
-def test_search_offers_task_link_only_for_possible_ids(open_page: Open, shop: Shop) -> None:
+def test_search_offers_task_link_only_for_known_ids(open_page: Open, shop: Shop) -> None:
     body = shop.chord([shop.part("unconsumed")])
     page = open_page(f"#/tasks?text={body.id}&vhost={shop.vhost}")
-    page.get_by_text("a task that has not been sent yet").get_by_role("link").click()
+    page.get_by_text("Found a workflow with this ID").get_by_role("link").click()
     page.get_by_text("1 is waiting in queue unconsumed").wait_for()
     page.go_back()
     search = page.get_by_label("Search tasks by argument")
