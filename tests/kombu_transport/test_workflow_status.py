@@ -56,10 +56,11 @@ STEPS = {
     "replaced by group": (3, 7, 4),
     "replaced part": (3, 5, 2),
     "replaced before chord": (5, 6, 2),
+    "replaced member": (2, 6, 4),
     "long chain": (25, 25, 12),
 }
 USUAL = ("chain", "long parts", "group", "chord of chords", "group as body", "replaced by group")
-USUAL += ("replaced before chord",)
+USUAL += ("replaced before chord", "replaced member")
 
 
 @pytest.fixture(scope="module")

@@ -60,6 +60,9 @@ def build(shop: Shop, shape: str, **how: Any) -> Any:
         "replaced part": lambda: chord(
             [s("replace", s("fetch", **how) | s("parse")), s("parse")], s("merge")
         ),
+        "replaced member": lambda: group(
+            s("parse"), s("replace", pair("parse") | s("fetch", **how) | s("notify"))
+        ),
         "replaced before chord": lambda: chain(
             s("replace", s("parse")), s("fetch", **how), pair("notify"), s("merge")
         ),

@@ -150,6 +150,10 @@ class Graph:
         found = [node for node in self._nodes.values() if node.traces]
         for node in found:
             _choose_line(node, completed)
+        for id, (first, *_) in self._replaced.items():
+            # If a replacement starts with a group, Celery puts its last task in that group instead.
+            if (trace := first.traces[-1]).line.group_index is not None:
+                self._join(self._nodes[id], trace.line.group_id, trace.line.group_index, trace)
         for node in found:
             self._link_parent(node)
             for trace in node.traces:

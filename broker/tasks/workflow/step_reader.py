@@ -257,6 +257,7 @@ class StepReader:
         seen = {each.line.task_id for each in traces}
         stopped = {each.line.task_id for each in traces if each.line.state in STOPPING}
         self._follow_retries(traces)
+        self._want(_unnamed_heirs(traces))
         for trace in traces:
             line, followers = trace.line, trace.followers
             self._headers.update(f.header_id for f in followers if f.header_id)
@@ -309,6 +310,17 @@ class StepReader:
                     at_ms = min(line.sent_ms or 0, self._retried.get(line.root_id, 1 << 62))
                     self._retried[line.root_id] = at_ms
                     self._want([note.task_id])
+
+
+def _unnamed_heirs(traces: list[Trace]) -> list[str]:
+    """Return the IDs of the replaced members whose replacements do not name their group."""
+    replaced, named = [], set[str]()
+    for trace in traces:
+        if not is_replaced(trace.line.state, trace.line.message):
+            named.update(trace.ids)
+        elif trace.line.group_id:
+            replaced.append(trace.line.task_id)
+    return [id for id in replaced if id not in named]
 
 
 def _may_be_member(trace: Trace) -> bool:

@@ -4,7 +4,7 @@ import os
 import time
 from pathlib import Path
 
-from celery import Celery, chain
+from celery import Celery, chain, group
 from celery.exceptions import Ignore, TaskRevokedError
 
 import raftmq
@@ -70,6 +70,11 @@ def deferring(self, then):
         raise self.retry(countdown=3600)
     if is_first:
         self.replace(later | step.si("its-end") if then == "chain" else later)
+
+
+@app.task(name="fanning_out", bind=True)
+def fanning_out(self):
+    self.replace(group(step.si("x"), step.si("x")) | gated.si("a") | step.si("b"))
 
 
 @app.task(name="gated_late", acks_late=True)

@@ -2,6 +2,7 @@
 
 import pytest
 from celery import chain, chord, group
+from celery.exceptions import TaskRevokedError
 
 import raftmq
 from broker.actions.tasks.retry import Again, retry_task
@@ -51,6 +52,20 @@ def test_running_step_finishes_but_nothing_follows(site, then):
     site.open("a")
     assert_canceled(result)
     assert site.drained_events() == ["a", "a-canceled"]
+
+
+@pytest.mark.parametrize("shape", ["group", "chord"])
+def test_replacement_that_starts_with_a_group_stays_in_its_workflow(site, monkeypatch, shape):
+    members = group([site.s("fanning_out"), site.s("step", "x")], app=site.app)
+    result = (members if shape == "group" else chord(members, site.s("step", "body"))).delay()
+    site.wait_for("x", "a")
+    # The step may end and send its successor before the client has revoked it.
+    monkeypatch.setattr(site.client, "revoke_tasks", lambda _: None)
+    site.cancel(result)
+    site.open("a")
+    with pytest.raises(TaskRevokedError):
+        result.get(timeout=WAIT_S)
+    assert set(site.drained_events()) == {"x", "a", "a-canceled"}
 
 
 def test_step_that_fails_afterward_calls_no_errback_and_is_not_retried(site):
