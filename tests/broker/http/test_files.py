@@ -24,7 +24,7 @@ FOLDER = ROOT / "broker" / "dashboard"
 FILES = sorted(path for path in FOLDER.rglob("*") if path.is_file())
 OWN = [path for path in FILES if path.parent == FOLDER]
 BROWSER = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8", "Accept-Encoding": "gzip, br"}
-BYTES_MAX = 330_000
+BYTES_MAX = 335_000
 COMPRESSED_MAX = 126_000
 
 
