@@ -21,7 +21,7 @@ def test_command_fields_come_from_operation_or_session(operation, command) -> No
     mine, given = {*operation.__struct_fields__}, {"session", "floor", "vhost"}
     wanted = (
         {*command.__struct_fields__}
-        - {"crowded", "has_limits", "is_of_task", "fence_key", "may_differ"}
+        - {"crowded", "has_limits", "is_of_task", "fence_key", "may_differ", "is_reserved"}
         - ({"by"} - mine)
     )  # added by the node
     assert wanted <= mine | given | NAMES
