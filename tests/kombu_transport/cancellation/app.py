@@ -31,18 +31,18 @@ def wait_for(name):
     note(f"{name}-canceled" if raftmq.is_cancelled() else f"{name}-ended")
 
 
-@app.task(name="step")
+@app.task(name="step", shared=False)
 def step(name):
     note(name)
     return name
 
 
-@app.task(name="errback")
+@app.task(name="errback", shared=False)
 def errback(request, error, traceback, name):
     note(name)
 
 
-@app.task(name="gated", bind=True)
+@app.task(name="gated", bind=True, shared=False)
 def gated(self, name, then=""):
     wait_for(name)
     if then == "raise":
@@ -60,7 +60,7 @@ def gated(self, name, then=""):
     return name
 
 
-@app.task(name="deferring", bind=True)
+@app.task(name="deferring", bind=True, shared=False)
 def deferring(self, then):
     """Postpone the work by an hour, unless the gate is open."""
     is_first = not Path(os.environ[FOLDER], "a").exists()
@@ -72,38 +72,38 @@ def deferring(self, then):
         self.replace(later | step.si("its-end") if then == "chain" else later)
 
 
-@app.task(name="fanning_out", bind=True)
+@app.task(name="fanning_out", bind=True, shared=False)
 def fanning_out(self):
     self.replace(group(step.si("x"), step.si("x")) | gated.si("a") | step.si("b"))
 
 
-@app.task(name="gated_late", acks_late=True)
+@app.task(name="gated_late", acks_late=True, shared=False)
 def gated_late(name):
     wait_for(name)
 
 
-@app.task(name="prepared", before_start=lambda *_: wait_for("preparing"))
+@app.task(name="prepared", before_start=lambda *_: wait_for("preparing"), shared=False)
 def prepared(name):
     note(name)
 
 
-@app.task(name="sending")
+@app.task(name="sending", shared=False)
 def sending(name):
     note(step.apply_async((name,), queue="idle").id)
 
 
-@app.task(name="failing")
+@app.task(name="failing", shared=False)
 def failing(name):
     note(name)
     raise ValueError(name)
 
 
-@raftmq.singleton(app.task, key=(), wait=60, name="lock")
+@raftmq.singleton(app.task, key=(), wait=60, name="lock", shared=False)
 def locked(name):
     wait_for(name)
 
 
-@raftmq.resumable(app.task, bind=True)
+@raftmq.resumable(app.task, bind=True, shared=False)
 def endless(self, name):
     note(name)
     for number in range(6000):
@@ -111,7 +111,7 @@ def endless(self, name):
         time.sleep(0.01)
 
 
-@app.task(name="blocking")
+@app.task(name="blocking", shared=False)
 @raftmq.async_task
 async def blocking(name):
     wait_for(name)  # blocks the event loop
