@@ -29,7 +29,7 @@ def client(app):
 @pytest.mark.parametrize("shape", ["long chain", "group", "chord"])
 def test_step_that_a_compressed_message_does_not_list_is_found(app, client, shape):
     app.conf.task_compression = "gzip"
-    first, last, *steps = (app.signature("step").set(task_id=f"step-{n}") for n in range(12))
+    first, last, *steps = (app.signature("linked.step").set(task_id=f"step-{n}") for n in range(12))
     middle = {"long chain": steps, "group": [group(steps, app=app)]}.get(shape)
     chain(first, *(middle or [chord(steps, last, app=app)]), app=app).delay()
     assert "has not been sent" in ShowTimeline("step-6").act(client).sentence

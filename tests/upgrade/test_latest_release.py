@@ -56,7 +56,7 @@ def state_of(cluster: MixedVersionCluster, id: str) -> list[object]:
 
 def send_workflow(cluster: MixedVersionCluster) -> str:
     with Celery(broker=cluster.url, backend=cluster.url, set_as_current=False) as app:
-        first, *parts, last = (app.signature("step", queue="idle") for _ in range(4))
+        first, *parts, last = (app.signature("linked.step", queue="idle") for _ in range(4))
         return (first | chord(parts, last, app=app)).delay().id
 
 

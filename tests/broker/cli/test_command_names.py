@@ -152,12 +152,12 @@ def test_show_locates_waiting_task(shop: Shop) -> None:
 
 
 @pytest.mark.slow
-def test_show_exits_with_1_for_group_and_unknown_id(shop: Shop) -> None:
+def test_show_finds_group_and_exits_with_1_for_unknown_id(shop: Shop) -> None:
     members = [shop.app.signature(PAY, (order,), queue="idle") for order in (1, 2)]
     result = group(members, app=shop.app).apply_async()
-    text = shop.text(f"task show {result.id}", code=1)
+    text = shop.text(f"task show {result.id}")
     assert all(member.id in text for member in result.results)
-    assert "... and 1 more" in shop.text(f"task show {result.id} --limit 1", code=1)
+    assert "... and 1 more" in shop.text(f"task show {result.id} --limit 1")
 
     assert "raftmq task list unknown" in shop.text("task show unknown", code=1)
     assert shop.json("task show unknown --timeline", code=1)["timeline"] is None

@@ -26,6 +26,7 @@ STOPPED, WAITING, PART = tree_id(100), tree_id(101), tree_id(102)
 ARGUMENTS = {
     "task show": [FAILED, ROOT, STOPPED, WAITING, PART],
     "task stages": [ROOT, PART],
+    "task status": [FAILED, STOPPED, WAITING],
     "task list": ["", *(f"--state {state}" for state in ("failed", "queued", "scheduled"))],
     "worker show": ["w1@test"],
     "message show": [f"{IDLE} {{message}}"],

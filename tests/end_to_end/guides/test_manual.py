@@ -121,6 +121,7 @@ def test_documented_commands_run(cluster: Cluster, tmp_path: Path) -> None:
         client.declare_queue("mail")
         with Celery(broker=cluster.url) as app:
             app.send_task("add", task_id="7")
+            app.send_task("add", task_id="revocable", queue="revocable")
             app.send_task("shop.tasks.pay", queue="payments")
             app.send_task("ship", task_id="finished", queue="restored")
         (message,) = client.browse("celery").messages
@@ -129,7 +130,8 @@ def test_documented_commands_run(cluster: Cluster, tmp_path: Path) -> None:
             line = re.sub(r"192\.0\.2\.\d+:\d+", lambda _: f"127.0.0.1:{free_port()}", line)
             line = line.replace("TASK_ID...", "finished")
             line = line.replace("NUMBER", str(message.id)).replace("ID", "7")
-            line = re.sub(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "7", line)
+            id = "revocable" if line.startswith("task revoke") else "7"
+            line = re.sub(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", id, line)
             line = line.replace("ann@example.org", "ann@localhost").replace("/mnt/offsite/", "copy")
             assert "192.0.2" not in line and "example" not in line
             words = shlex.split(line.partition(" >/")[0], comments=True)

@@ -532,6 +532,8 @@ def test_http_deletes_moves_revokes_and_purges_messages(
         "unfinalized": 0,
         "incomplete": False,
         "workflows": [],
+        "already_canceled": [],
+        "finished": [],
         "unconfirmed": [],
         "warnings": [],
     }

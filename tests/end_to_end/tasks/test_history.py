@@ -80,7 +80,7 @@ def test_task_show_reports_what_chord_body_is_waiting_for(shop: Shop) -> None:
     parts = [shop.app.signature(SHIP, (1,), queue=queue) for queue in ("celery", "unconsumed")]
     body = chord(parts, app=shop.app)(shop.app.signature(SHIP))
     shop.ended(task_id=body.parent.results[0].id)
-    said = shop.cli_output("task", "show", body.id, code=1)
+    said = shop.cli_output("task", "show", body.id)
     assert "queue unconsumed, which has no consumer" in said and "Chord header: group" in said
 
 

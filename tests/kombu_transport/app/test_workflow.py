@@ -64,7 +64,7 @@ def fast_watcher(monkeypatch):
 
 @pytest.fixture
 def step(app):
-    return app.tasks["step"].si
+    return app.tasks["watched.step"].si
 
 
 @pytest.fixture
@@ -235,7 +235,7 @@ def test_watch_reports_progress_of_later_step(app, step, gates):
     with watching(app, result) as loop:
         loop.until(lambda status: status.total == 2)
         gates[0].touch()
-        own = RunningStep(task_id=result.id, task="step", done=3, total=7, state="PROGRESS")
+        own = RunningStep(task_id=result.id, task="watched.step", done=3, total=7, state="PROGRESS")
         loop.until(lambda status: status.running == [own])
 
 

@@ -11,7 +11,7 @@ from tests.support.celery_app import URL, append
 def create_app(url, **options):
     app = Celery("workflows", broker=url, set_as_current=False, **{"backend": url, **options})
 
-    @app.task(name="step", bind=True, shared=False)
+    @app.task(name="watched.step", bind=True, shared=False)
     def step(self, gate="", fails=False):
         if gate:
             append(f"{gate}.started", self.request.id)

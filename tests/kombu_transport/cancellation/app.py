@@ -31,13 +31,13 @@ def wait_for(name):
     note(f"{name}-canceled" if raftmq.is_cancelled() else f"{name}-ended")
 
 
-@app.task(name="step", shared=False)
+@app.task(name="canceled.step", shared=False)
 def step(name):
     note(name)
     return name
 
 
-@app.task(name="errback", shared=False)
+@app.task(name="canceled.errback", shared=False)
 def errback(request, error, traceback, name):
     note(name)
 
