@@ -112,6 +112,8 @@ def test_documented_commands_run(cluster: Cluster, tmp_path: Path) -> None:
     address = cluster.nodes[0].http_url
     lines = [line for page in PAGES for line in commands(page)]
     assert len(lines) > 25
+    # Without a worker, a revoked task is not finalized, which would leave an erasure incomplete.
+    lines.sort(key=lambda line: line.startswith("task revoke"))
     with Client(cluster.url) as client:
         client.cache("prices").put("tea", 4)
         client.lock("stock/17", ttl=60.0).acquire()
