@@ -157,7 +157,7 @@ class TimelineBuilder:
 
     def _not_found_message(self) -> str:
         vhost, oldest_ms = self._client.address.vhost, self._past.oldest_ms
-        said = [f"no task or group in virtual host '{vhost}' has the ID '{self._full_id}'."]
+        said = [f"the ID '{self._full_id}' was not found in virtual host '{vhost}'."]
         if self._past.is_kept and oldest_ms is not None:
             said.append(f"The history starts at {timestamp_text(oldest_ms)}.")
         return " ".join(said)

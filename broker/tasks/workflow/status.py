@@ -37,7 +37,7 @@ ROUNDS_MAX: Final = 4
 REREAD_MAX: Final = 1000
 """A running workflow with more steps is not read again only to learn its total."""
 NOT_FOUND: Final = (
-    "No task or group in this virtual host has the ID. It may not have been sent yet, as with an "
+    "The ID was not found in this virtual host. It may not have been sent yet, as with an "
     "outbox or an open transaction, or it may have been dismissed, or be older than the task "
     "history."
 )

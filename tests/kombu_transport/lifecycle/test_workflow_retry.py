@@ -70,7 +70,7 @@ def test_workflow_retry_runs_each_step_once_from_any_id(shop, shape):
 
 
 def test_workflow_retry_rejects_unknown_id(client):
-    with pytest.raises(NotFound, match=r"no task or group in .* has the ID 'nope'"):
+    with pytest.raises(NotFound, match="the ID 'nope' was not found"):
         RunAgain(workflow="nope").act(client)
     with pytest.raises(ConfigError, match="blank"):
         RunAgain(workflow=" ")
