@@ -133,6 +133,15 @@ def test_workflow_runs_fails_and_succeeds_after_a_retry(
     assert (status.failures, status.running, status.gaps) == ([], [], [])
 
 
+def test_replacement_that_loses_its_group_is_followed_by_its_own_id(shop: Shop) -> None:
+    s = shop.app.signature
+    waiting = group(s("shop.parse", queue="idle") for _ in range(2))
+    later = waiting | s("shop.fetch", queue="idle") | s("shop.notify", queue="idle")
+    result = group([s("shop.replace", (later,))], app=shop.app).apply_async()
+    wait_for(shop, result.id, lambda status: status.done == 1)
+    assert result.results[0].id in resolve_id(shop.client, result.id).link_ids
+
+
 def test_groups_that_lose_their_ids_are_counted(idle: Shop, shop: Shop) -> None:
     def shapes(part: Callable[[], Any]) -> Iterator[tuple[Any, int]]:
         def pair() -> Any:

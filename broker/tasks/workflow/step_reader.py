@@ -314,13 +314,14 @@ class StepReader:
 
 def _unnamed_heirs(traces: list[Trace]) -> list[str]:
     """Return the IDs of the replaced members whose replacements do not name their group."""
-    replaced, named = [], set[str]()
-    for trace in traces:
-        if not is_replaced(trace.line.state, trace.line.message):
-            named.update(trace.ids)
-        elif trace.line.group_id:
-            replaced.append(trace.line.task_id)
-    return [id for id in replaced if id not in named]
+    replaced = [each.line for each in traces if is_replaced(each.line.state, each.line.message)]
+    groups = {line.task_id: line.group_id for line in replaced if line.group_id}
+    for trace in traces if groups else ():
+        if trace.line.state not in (Status.IGNORED, Status.RETRYING):  # of the member itself
+            for id in (ids := trace.ids):
+                if groups.get(id) in ids:
+                    del groups[id]
+    return list(groups)
 
 
 def _may_be_member(trace: Trace) -> bool:
