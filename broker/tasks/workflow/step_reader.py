@@ -9,7 +9,6 @@ read atomically, however, so a step that is sent meanwhile can be missed. Its se
 finished too, which is why a reading is only *stable* once a further round finds no new run.
 """
 
-import time
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final
@@ -18,6 +17,7 @@ from msgspec.structs import replace
 
 from broker.client import Client
 from broker.client.session.checks import chunked
+from broker.system.clock import now_ms
 from broker.tasks.model.links import FOLLOWERS
 from broker.tasks.model.progress import is_republished
 from broker.tasks.model.status import SLACK_MS, Status
@@ -78,7 +78,7 @@ class StepReader:
         self._checked: set[object] = set()  #: parents, and failed runs
         self._parents_left, self._details_left = SEARCHED_MAX, DETAILS_MAX
         self._has_lost_parent = False
-        self._recent_ms = int(time.time() * 1000) - RECENT_MS
+        self._recent_ms = now_ms() - RECENT_MS
         self._older: set[TaskFilter] = set()  #: also searched before that time
         self._has_recent_start = False  #: a first step is queued, and has never been republished
         self._asked: set[object] = set()  #: in this round

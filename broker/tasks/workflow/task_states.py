@@ -3,12 +3,12 @@
 That is the ID of a group, of an unsent step, or of a task whose replacement is unfinished.
 """
 
-import time
 from contextlib import suppress
 from typing import Final
 
 from broker.client import Client
 from broker.errors import AccessRefused
+from broker.system.clock import now_ms
 from broker.tasks.lookup.details import TaskView, lookup_task, view_of
 from broker.tasks.lookup.task import TaskLookup, WorkflowStandIn
 from broker.tasks.model.progress import Progress
@@ -45,7 +45,7 @@ def include_workflow(
         with suppress(AccessRefused):
             status = read_status(client, task.task_id, read_result)
             is_known = status.state is not WorkflowState.UNKNOWN
-            progress = Progress(done=status.done, total=status.total, at_ms=int(time.time() * 1000))
+            progress = Progress(done=status.done, total=status.total, at_ms=now_ms())
             task.workflow = WorkflowStandIn(
                 _STATUSES[status.state],
                 reason="" if is_known else " ".join(status.gaps),
