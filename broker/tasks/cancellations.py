@@ -112,7 +112,7 @@ def append_canceled(client: Client, ids: Sequence[str], deadline: float) -> int:
             if not (ids := ids[len(batch) :]):
                 return new.number
         elif time.monotonic() >= deadline:
-            raise DeadlineExceeded("too many workflows are being canceled at once; try again")
+            raise DeadlineExceeded("too many workflows are being canceled concurrently; try again")
         else:
             time.sleep(random.uniform(0, backoff_s))
             backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)

@@ -1,4 +1,4 @@
-"""Reads the messages and runs that name some IDs, for one workflow or for many at once.
+"""Reads the messages and runs that name some IDs, for one workflow or for a batch of them.
 
 A request goes to every shard, which costs the nodes far more than the few tasks that it finds. So
 a batch makes each request of a round once, and each workflow's reader takes its part.
